@@ -34,7 +34,7 @@ from raylaunch._internal.core.coordinator.actor import NAMESPACE, Member, Status
 from raylaunch._internal.core.driver.connection import close_own_connection
 from raylaunch._internal.core.driver.loop import abandon_all_runs
 from raylaunch._internal.core.driver.signals import replace_handlers
-from raylaunch._internal.core.node.processes import environ_of, find_marked, find_tree, kill_tree
+from raylaunch._internal.core.node.processes import find_marked, find_tree, kill_tree
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.rank_link import exit_record_path
 from raylaunch._internal.core.rank.progress import wait_until
@@ -42,7 +42,7 @@ from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.cuda_driver import gpu_uuids
 from raylaunch._internal.core.system.env import CUDA, FAKE_GPUS, NCCL_HOST_ID, NO_GPU_MASKS, device_order
 from raylaunch._internal.core.system.paths import log_root
-from raylaunch._internal.core.system.procfs import open_files, own_process
+from raylaunch._internal.core.system.procfs import environ_of, open_files, own_process
 from raylaunch._internal.core.system.ray_limits import object_store_bytes, save_address_space
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
 from raylaunch._internal.failures.errors import ConfigError

@@ -13,12 +13,11 @@ import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-import psutil
 import ray
 
 from raylaunch._internal.core.driver import discovery
 from raylaunch._internal.core.driver.joining import check_address, check_cluster_access
-from raylaunch._internal.core.system.procfs import stat_fields
+from raylaunch._internal.core.system.procfs import environ_of, stat_fields
 from raylaunch._internal.core.system.shared_folders import is_own_folder
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.status import driver_files as status_files
@@ -103,9 +102,8 @@ def running_clusters() -> list[FoundCluster]:
             clusters.insert(0, cluster)
             default_address = ""
         elif env_address:
-            with contextlib.suppress(psutil.Error):
-                if standalone and raylet.process.environ().get("RAY_ADDRESS") == env_address:
-                    clusters.append(cluster)
+            if standalone and environ_of(raylet.process.pid).get("RAY_ADDRESS") == env_address:
+                clusters.append(cluster)
         elif not temp_root or any(map(raylet.has_ray_session_under, _roots_to_search(raylet, temp_root))):
             clusters.append(cluster)
 

@@ -22,6 +22,7 @@ import ray
 from raylaunch._internal.core.node.processes import kill_and_wait
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.system import cuda_driver, shared_folders
+from raylaunch._internal.core.system.optional_files import read_or_empty
 from raylaunch._internal.core.system.paths import log_root
 from raylaunch._internal.core.system.versions import versions
 
@@ -140,9 +141,8 @@ def _serve_blocks(listener: socket.socket) -> None:
 
 
 def _has_active_rdma_port() -> bool:
-    with contextlib.suppress(OSError):
-        return any("ACTIVE" in path.read_text() for path in Path("/sys/class/infiniband").glob("*/ports/*/state"))
-    return False
+    # Unlike `Path.glob`, `glob.glob` ignores all errors of the directories.
+    return any("ACTIVE" in read_or_empty(path) for path in glob.glob("/sys/class/infiniband/*/ports/*/state"))
 
 
 def _lockable_memory() -> float:

@@ -23,6 +23,7 @@ from raylaunch._internal.core.protocol.rank_link import CONTROL_PAGE_SUFFIX
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.cgroups import usable_cpus
 from raylaunch._internal.core.system.env import JOB_DIRECTORY, NODE_RANK_REQUEST
+from raylaunch._internal.core.system.optional_files import read_or_empty
 from raylaunch._internal.core.system.paths import AGENT_DIRECTORY_PREFIX
 from raylaunch._internal.core.system.procfs import own_process
 from raylaunch._internal.core.system.ray_limits import object_store_bytes, save_address_space
@@ -68,9 +69,7 @@ class RayNode:
 
     def cluster_address(self) -> str:
         """Return the address of the cluster, or "" until `ray start` has finished. Its last step writes this file."""
-        with contextlib.suppress(FileNotFoundError):
-            return Path(self.directory, "ray", "ray_current_cluster").read_text().strip()
-        return ""
+        return read_or_empty(f"{self.directory}/ray/ray_current_cluster").strip()
 
     def node_id(self) -> str:
         """Return the node's id in Ray, or "" if the raylet isn't running."""

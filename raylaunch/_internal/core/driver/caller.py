@@ -25,7 +25,6 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-import psutil
 import ray
 import ray.exceptions
 from ray.util.placement_group import PlacementGroup, placement_group_table
@@ -34,6 +33,7 @@ from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.coordinator.actor import coordinated_runs
 from raylaunch._internal.core.driver import discovery, placement
 from raylaunch._internal.core.protocol.commands import Command, RequestBundles, StartWorker
+from raylaunch._internal.core.system import procfs
 from raylaunch._internal.core.system.background import log_errors
 from raylaunch._internal.options.resources import count_fitting, describe_resources
 from raylaunch._internal.options.run_spec import RunSpec
@@ -93,17 +93,16 @@ class Caller:
     @classmethod
     def _parent(cls) -> Caller:
         """Return the task or actor of this cluster from which this process descends, or else a plain driver."""
-        with contextlib.suppress(psutil.Error):  # An ancestor has exited, or is hidden from this user.
-            ancestors = {process.pid for process in psutil.Process().parents()}
-            session_name = ray.get_runtime_context().get_session_name()
-            for raylet in discovery.raylets():
-                if raylet.process.pid in ancestors and raylet.ray_session_dir.endswith(session_name):
-                    actor = ray_private.find_actor(raylet.node_id, ancestors)
-                    resources, group_id = actor or ({}, b"")
-                    if group_id:
-                        bundles = placement_group_table(PlacementGroup(ray.PlacementGroupID(group_id)))["bundles"]
-                        resources = _sum_resources(list(bundles.values()))
-                    return cls(resources=resources, is_parent=True, has_known_resources=actor is not None)
+        ancestors = set(procfs.ancestors())
+        session_name = ray.get_runtime_context().get_session_name()
+        for raylet in discovery.raylets():
+            if raylet.process.pid in ancestors and raylet.ray_session_dir.endswith(session_name):
+                actor = ray_private.find_actor(raylet.node_id, ancestors)
+                resources, group_id = actor or ({}, b"")
+                if group_id:
+                    bundles = placement_group_table(PlacementGroup(ray.PlacementGroupID(group_id)))["bundles"]
+                    resources = _sum_resources(list(bundles.values()))
+                return cls(resources=resources, is_parent=True, has_known_resources=actor is not None)
         return cls()
 
     def claim(self, spec: RunSpec) -> RunSpec:

@@ -5,19 +5,17 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import sysconfig
 from dataclasses import replace
 
-import psutil
 import ray
 
 from raylaunch._internal.core.driver.discovery import raylets
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system.env import THREADS
 from raylaunch._internal.core.system.inheritance import DriverEnvironment, DriverVariables, Inheritance
-from raylaunch._internal.core.system.procfs import initial_environ
+from raylaunch._internal.core.system.procfs import NICENESS, PARENT, ancestors, environ_of, initial_environ, stat_fields
 from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.options.user_env import NEVER_COPIED, matches
 from raylaunch._internal.private_apis import ray_private, torch_private
@@ -82,24 +80,24 @@ def _trace_variables(current: dict[str, str], options: Options) -> DriverVariabl
     descends_from_node = False
     for raylet in raylets():
         if raylet.is_own and raylet.node_id == context.get_node_id():
-            with contextlib.suppress(psutil.Error):
-                # In a job or a task, Ray's worker has the node's variables, and those of its runtime_env.
-                lineage = [psutil.Process(), *psutil.Process().parents()]
-                workers = [process for process in lineage if process.ppid() == raylet.process.pid]
-                descends_from_node = bool(workers)
-                origin = workers[0] if workers else raylet.process
-                node = origin.environ()
-                node_niceness = origin.nice()
-                # Ray 2.60 sets this variable for a job's supervisor and driver, but not for the job's other workers.
-                if _NICENESS in node and _NICENESS not in raylet.process.environ():
-                    workers_value = node.pop(_NICENESS)
-                    if current.get(_NICENESS) == workers_value:
-                        del current[_NICENESS]
-                if node.get("LD_PRELOAD", "").endswith(_RAYS_ALLOCATOR):
-                    del node["LD_PRELOAD"]
-                is_started_by_driver = raylet.process.ppid() == os.getpid()
-                if descends_from_node or is_started_by_driver:
-                    earlier_names.update(node)
+            # In a job or a task, Ray's worker has the node's variables, and those of its runtime_env.
+            lineage = [os.getpid(), *ancestors()]
+            raylet_pid = raylet.process.pid
+            descends_from_node = raylet_pid in lineage[1:]
+            origin = lineage[lineage.index(raylet_pid) - 1] if descends_from_node else raylet_pid
+            node = environ_of(origin)
+            fields = stat_fields(origin)
+            node_niceness = int(fields[NICENESS]) if fields else 0
+            # Ray 2.60 sets this variable for a job's supervisor and driver, but not for the job's other workers.
+            if _NICENESS in node and _NICENESS not in environ_of(raylet_pid):
+                workers_value = node.pop(_NICENESS)
+                if current.get(_NICENESS) == workers_value:
+                    del current[_NICENESS]
+            if node.get("LD_PRELOAD", "").endswith(_RAYS_ALLOCATOR):
+                del node["LD_PRELOAD"]
+            is_started_by_driver = bool(fields) and int(fields[PARENT]) == os.getpid()
+            if descends_from_node or is_started_by_driver:
+                earlier_names.update(node)
 
     # The variables of a runtime_env win, unless the driver has received them too, and can therefore change them.
     passed_names = set((options.runtime_env or {}).get("env_vars") or {})

@@ -15,7 +15,6 @@ import socket
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-import psutil
 import ray
 import ray.exceptions
 
@@ -23,6 +22,7 @@ from raylaunch._internal.core.driver import discovery
 from raylaunch._internal.core.driver.console_logging import announcing_wait
 from raylaunch._internal.core.driver.discovery import Raylet, raylets
 from raylaunch._internal.core.system.paths import make_as_rays_user
+from raylaunch._internal.core.system.procfs import environ_of
 from raylaunch._internal.core.system.temporary_env import environment
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.private_apis import ray_private
@@ -156,10 +156,8 @@ def _adopt_credentials(address: str) -> None:
     job's cluster also has a token of its own.
     """
     for raylet in raylets():
-        if raylet.is_own and raylet.has_port_of(address):
-            with contextlib.suppress(psutil.Error):  # The raylet has exited.
-                environ = raylet.process.environ()
-                if raylet.belongs_to_job():
-                    ray_private.set_credentials(mode=environ.get("RAY_AUTH_MODE"), token=environ.get("RAY_AUTH_TOKEN"))
-                elif environ.get("RAY_AUTH_MODE") == "token" and "RAY_AUTH_MODE" not in os.environ:
-                    ray_private.use_own_token()
+        if raylet.is_own and raylet.has_port_of(address) and (environ := environ_of(raylet.process.pid)):
+            if raylet.belongs_to_job():
+                ray_private.set_credentials(mode=environ.get("RAY_AUTH_MODE"), token=environ.get("RAY_AUTH_TOKEN"))
+            elif environ.get("RAY_AUTH_MODE") == "token" and "RAY_AUTH_MODE" not in os.environ:
+                ray_private.use_own_token()

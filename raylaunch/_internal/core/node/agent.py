@@ -41,7 +41,6 @@ these steps through the hooks in `hooks.py`.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import os
 import pickle
@@ -55,7 +54,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import psutil
 import ray
 
 from raylaunch._deadlines import Deadline
@@ -122,7 +120,7 @@ from raylaunch._internal.core.system.paths import (
     log_root,
     make_agent_directory,
 )
-from raylaunch._internal.core.system.procfs import initial_environ, own_process, start_time
+from raylaunch._internal.core.system.procfs import ancestors, initial_environ, own_process, start_time, status_fields
 from raylaunch._internal.core.system.run_folders import link_latest, rank_folder, remove_old_logs
 from raylaunch._internal.core.system.versions import versions
 from raylaunch._internal.failures.causes import Cause
@@ -821,9 +819,7 @@ def _find_raylet() -> Process:
 
     Under `uv run`, Ray 2.60 starts each actor through uv, which remains the actor's parent, and outlives the raylet.
     """
-    pid = os.getppid()
-    with contextlib.suppress(psutil.Error):  # Other users' processes may be hidden.
-        pid = next((ancestor.pid for ancestor in psutil.Process().parents() if ancestor.name() == "raylet"), pid)
+    pid = next((pid for pid in ancestors() if status_fields(pid).get("Name") == "raylet"), os.getppid())
     return Process(pid, start_time(pid) or 0)
 
 

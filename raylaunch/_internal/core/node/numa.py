@@ -7,7 +7,6 @@ numactl. In this module, "node" always means a NUMA node.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import socket
@@ -15,6 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from raylaunch._internal.core.protocol.commands import Assignment
+from raylaunch._internal.core.system.optional_files import read_or_empty
 
 _UNKNOWN_CACHE_LEVEL = -1
 
@@ -160,15 +160,14 @@ class _MachineTopology:
         """
         accessible_count = 0
         for index, address in enumerate(self._pci_addresses()):
-            with contextlib.suppress(OSError):
-                information = (self._gpus / address / "information").read_text(errors="replace")
-                minor = re.search(r"^Device Minor:\s*(\d+)", information, re.MULTILINE)
-                if minor and not os.access(self._dev / f"nvidia{minor[1]}", os.R_OK):
-                    continue
-                has_uuid = re.search(rf"^GPU UUID:\s*{re.escape(gpu)}", information, re.MULTILINE)
-                if has_uuid or gpu == str(accessible_count):
-                    return index
-                accessible_count += 1
+            information = read_or_empty(self._gpus / address / "information")
+            minor = re.search(r"^Device Minor:\s*(\d+)", information, re.MULTILINE)
+            if not information or (minor and not os.access(self._dev / f"nvidia{minor[1]}", os.R_OK)):
+                continue
+            has_uuid = re.search(rf"^GPU UUID:\s*{re.escape(gpu)}", information, re.MULTILINE)
+            if has_uuid or gpu == str(accessible_count):
+                return index
+            accessible_count += 1
         raise NumaBindingError(f"the PCI address of GPU {gpu} is unknown")
 
     def _pci_addresses(self) -> list[str]:
@@ -196,10 +195,7 @@ class _MachineTopology:
 
     def _read_text(self, path: str) -> str:
         """Return the contents of a file under /sys, or an empty string if the file can't be read."""
-        try:
-            return (self._sys / path).read_text(encoding="ascii").strip()
-        except OSError:
-            return ""
+        return read_or_empty(self._sys / path).strip()
 
     def _read_cpu_list(self, path: str) -> frozenset[int]:
         """Read a file under /sys that contains a CPU list such as `0-3,8`."""

@@ -15,7 +15,6 @@ import os
 import re
 import signal as _signal
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from pathlib import Path
 from types import TracebackType
 
 import psutil
@@ -35,19 +34,20 @@ from raylaunch._internal.core.system.procfs import (
     SESSION,
     STARTED,
     STATE,
+    environ_of,
+    has_signal,
     is_dead,
     open_files,
     own_process,
     start_time,
     stat_fields,
+    status_fields,
 )
 from raylaunch._internal.failures.endings import Ending, EndKind
 
 _PF_EXITING = 0x4  # linux/sched.h
 #: The value of `ProcessHandle.fileno` if there is no open pidfd.
 _NO_PIDFD = -1
-#: The bit for SIGKILL in the signal masks of /proc/PID/status.
-_SIGKILL_BIT = 1 << (_signal.SIGKILL - 1)
 #: The states in /proc/PID/stat of a process that is running, or waiting for a disk.
 _BUSY_STATES = (b"R", b"D")
 #: The file name of an exit record consists of the worker's pid and start time.
@@ -114,11 +114,8 @@ class ProcessHandle(contextlib.AbstractContextManager["ProcessHandle"]):
         fields = stat_fields(self.process.pid)
         if not self.alive() or not fields or int(fields[FLAGS]) & _PF_EXITING:
             return True
-        with contextlib.suppress(OSError):  # The process has just exited.
-            lines = Path(f"/proc/{self.process.pid}/status").read_text(errors="replace").splitlines()
-            pending_masks = [int(line.split()[1], 16) for line in lines if line.startswith(("SigPnd", "ShdPnd"))]
-            return any(mask & _SIGKILL_BIT for mask in pending_masks)
-        return True
+        status = status_fields(self.process.pid)  # The result is empty if the process has just exited.
+        return not status or any(has_signal(status.get(name, "0"), _signal.SIGKILL) for name in ("SigPnd", "ShdPnd"))
 
     def wait(self, seconds: float) -> bool:
         """Wait up to `seconds` for the process to exit, and return whether it has exited."""
@@ -285,14 +282,6 @@ def find_marked(marker: tuple[str, str]) -> Iterator[Process]:
         started = start_time(pid)
         if started is not None and pid != os.getpid() and marker in environ_of(pid).items():
             yield Process(pid, started)
-
-
-def environ_of(pid: int) -> dict[str, str]:
-    """Return the environment with which a process was started."""
-    try:
-        return dict(psutil.Process(pid).environ())
-    except (psutil.Error, OSError):  # The process has exited, or belongs to another user.
-        return {}
 
 
 def find_session_members(sessions: Collection[int]) -> dict[int, list[Process]]:

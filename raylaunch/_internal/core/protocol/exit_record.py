@@ -30,6 +30,7 @@ from typing import Literal, NoReturn
 
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.rank_link import exit_record_path
+from raylaunch._internal.core.system.optional_files import read_or_empty
 from raylaunch._internal.core.system.procfs import open_files, own_process, start_time
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.endings import Ending, EndKind
@@ -133,10 +134,7 @@ class Recorded:
     """The contents of an exit record at one moment. A record that can't be read is empty."""
 
     def __init__(self, exit_record: str | Path) -> None:
-        try:
-            text = os.fsdecode(Path(exit_record).read_bytes())
-        except OSError:
-            text = ""
+        text = read_or_empty(exit_record)
         self._entries: defaultdict[str, list[str]] = defaultdict(list)
         for key, value in _ENTRY.findall(text):
             self._entries[key].append(value)

@@ -17,6 +17,7 @@ import stat
 import tempfile
 from pathlib import Path
 
+from raylaunch._internal.core.system.optional_files import read_or_empty
 from raylaunch._internal.core.system.paths import wait_for_file
 from raylaunch._internal.failures.errors import ConfigError
 
@@ -71,9 +72,7 @@ def read_secret() -> str:
 
     path = _token_path()
     wait_for_file(path, timeout=FILE_TIMEOUT)
-    with contextlib.suppress(OSError):
-        secret = path.read_text().strip()
-    return secret or secrets.token_hex(32)
+    return read_or_empty(path).strip() or secrets.token_hex(32)
 
 
 def derive(secret: str, *, purpose: str) -> str:

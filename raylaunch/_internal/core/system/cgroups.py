@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
+
+from raylaunch._internal.core.system.optional_files import read_or_empty
 
 
 def free_memory(cgroups: str = "/sys/fs/cgroup") -> tuple[int, int]:
@@ -19,15 +21,15 @@ def free_memory(cgroups: str = "/sys/fs/cgroup") -> tuple[int, int]:
     candidates: list[tuple[int, int]] = [(host_memory.available, host_memory.total)]
 
     for directory, limit_file, usage_file, prefix in _memory_cgroups(cgroups):
-        with contextlib.suppress(OSError, ValueError, KeyError):  # The files may be missing, or the limit may be "max".
-            limit = int(Path(directory, limit_file).read_text())
-            usage = int(Path(directory, usage_file).read_text())
-            stat_lines = Path(directory, "memory.stat").read_text().splitlines()
-            statistics = dict(line.split() for line in stat_lines)
-            # Linux reclaims active page cache too, such as a data set that is read in every epoch. Neither figure
-            # includes shared memory or memfds, which Linux can't reclaim.
-            reclaimable_cache = int(statistics[f"{prefix}inactive_file"]) + int(statistics[f"{prefix}active_file"])
-            candidates.append((limit - usage + reclaimable_cache, limit))
+        limit, usage = (read_or_empty(directory / name).strip() for name in (limit_file, usage_file))
+        if not limit.isdecimal() or not usage.isdecimal():  # The files may be missing, or the limit may be "max".
+            continue
+        counts = _read_counts(directory / "memory.stat")
+        # Linux reclaims active page cache too, such as a data set that is read in every epoch. Neither figure includes
+        # shared memory or memfds, which Linux can't reclaim.
+        caches = (f"{prefix}inactive_file", f"{prefix}active_file")
+        if all(name in counts for name in caches):
+            candidates.append((int(limit) - int(usage) + sum(counts[name] for name in caches), int(limit)))
     return min(candidates)
 
 
@@ -37,10 +39,13 @@ def count_oom_kills(cgroups: str = "/sys/fs/cgroup") -> int:
     directories = sorted((directory for directory, *_ in _memory_cgroups(cgroups)), key=lambda path: -len(path.parts))
     for directory in directories:
         for name in ("memory.events", "memory.oom_control"):  # cgroups v2 and v1
-            with contextlib.suppress(OSError, ValueError, KeyError):
-                counts = dict(line.split() for line in Path(directory, name).read_text().splitlines())
-                return int(counts["oom_kill"])
+            if "oom_kill" in (counts := _read_counts(directory / name)):
+                return counts["oom_kill"]
     return 0
+
+
+def _read_counts(path: Path) -> dict[str, int]:
+    return {name: int(count) for name, count in re.findall(r"^(\w+) (\d+)$", read_or_empty(path), re.MULTILINE)}
 
 
 def _memory_cgroups(cgroups: str) -> Iterator[tuple[Path, str, str, str]]:
@@ -50,11 +55,8 @@ def _memory_cgroups(cgroups: str) -> Iterator[tuple[Path, str, str, str]]:
     A container sees its own cgroup as the root. Slurm sets a job's limit on an ancestor of the process's cgroup.
     """
     own_paths = {"/"}
-    with contextlib.suppress(OSError, ValueError):
-        for line in os.fsdecode(Path("/proc/self/cgroup").read_bytes()).splitlines():
-            _, controllers, path = line.split(":", 2)
-            if controllers in ("", "memory"):
-                own_paths.update(str(ancestor) for ancestor in (Path(path), *Path(path).parents))
+    for path in re.findall(r"^\d+:(?:memory)?:(.*)$", read_or_empty("/proc/self/cgroup"), re.MULTILINE):
+        own_paths.update(str(ancestor) for ancestor in (Path(path), *Path(path).parents))
 
     for path in own_paths:
         yield Path(f"{cgroups}{path}"), "memory.max", "memory.current", ""  # cgroups v2
@@ -65,9 +67,8 @@ def usable_cpus(cgroups: str = "/sys/fs/cgroup") -> int:
     """Return the number of CPUs that this process may run on, or the container's CPU limit if that is lower."""
     cpus = len(os.sched_getaffinity(0))
     for names in (["cpu.max"], ["cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"]):  # cgroups v2 and v1
-        with contextlib.suppress(OSError, ValueError):  # Without a limit, the quota is "max" in v2, and -1 in v1.
-            words = " ".join(Path(cgroups, name).read_text() for name in names).split()
-            quota, period = map(int, words)
-            if quota > 0:
-                cpus = min(cpus, max(1, quota // period))
+        text = " ".join(read_or_empty(Path(cgroups, name)).strip() for name in names)
+        if match := re.fullmatch(r"(\d+) (\d+)", text):  # Without a limit, the quota is "max" in v2, and -1 in v1.
+            quota, period = map(int, match.groups())
+            cpus = min(cpus, max(1, quota // period))
     return cpus

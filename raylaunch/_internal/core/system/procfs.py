@@ -1,20 +1,27 @@
-"""Reads from /proc what psutil doesn't provide about a process, or provides too slowly."""
+"""Reads from /proc what psutil doesn't provide about a process, or provides too slowly.
+
+A process may exit at any moment, or be hidden from this user. The functions then return an empty result.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import os
+import re
 from collections.abc import Iterator, Sequence
 
 import psutil
 
 from raylaunch._internal.core.protocol.commands import Process
+from raylaunch._internal.core.system.optional_files import read_or_empty
 
 # Indices into the result of `stat_fields`. Add 3 to obtain the number of the field in `man proc`.
 STATE = 0
+PARENT = 1
 GROUP = 2
 SESSION = 3
 FLAGS = 6
+NICENESS = 16
 THREADS = 17
 STARTED = 19
 EXIT_CODE = 49
@@ -29,6 +36,29 @@ def stat_fields(pid: int) -> list[bytes]:
     # The command name is in parentheses, and may itself contain spaces and parentheses.
     end_of_name = data.rindex(b")")
     return data[end_of_name + 2 :].split()
+
+
+def status_fields(pid: int) -> dict[str, str]:
+    """Return the fields of /proc/PID/status by name. A sandbox's kernel may omit some fields."""
+    return dict(re.findall(r"^(\w+):\t(.*)$", read_or_empty(f"/proc/{pid}/status"), re.MULTILINE))
+
+
+def has_signal(mask: str, signal: int) -> bool:
+    """Return whether a mask of `status_fields`, in which bit 0 is signal 1, contains a signal."""
+    return bool(int(mask, base=16) & (1 << (signal - 1)))
+
+
+def ancestors() -> list[int]:
+    """Return the pids of this process's visible ancestors, beginning with its parent.
+
+    psutil's `parents` raises an error instead if /proc hides an ancestor's files, as the mount option hidepid=1 does.
+    """
+    pids = []
+    pid = os.getppid()
+    while fields := stat_fields(pid):
+        pids.append(pid)
+        pid = int(fields[PARENT])
+    return pids
 
 
 def start_time(pid: int) -> int | None:
@@ -80,6 +110,14 @@ def open_files(pid: int) -> Iterator[str]:
         for descriptor in os.listdir(f"/proc/{pid}/fd"):
             with contextlib.suppress(OSError):  # The file was closed in the meantime.
                 yield os.readlink(f"/proc/{pid}/fd/{descriptor}")
+
+
+def environ_of(pid: int) -> dict[str, str]:
+    """Return the environment with which a process was started."""
+    try:
+        return dict(psutil.Process(pid).environ())
+    except (psutil.Error, OSError):
+        return {}
 
 
 def initial_environ() -> dict[str, str]:

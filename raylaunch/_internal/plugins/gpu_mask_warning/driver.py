@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
 import socket
 from collections.abc import Mapping, Sequence
-
-import psutil
 
 from raylaunch._internal.core.driver.discovery import raylets
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.events import WorkerStarted
 from raylaunch._internal.core.system.cuda_driver import gpu_uuids
 from raylaunch._internal.core.system.env import CUDA, FAKE_GPUS, HIP, NO_GPU_MASKS, ROCR, device_order, violated_mask
+from raylaunch._internal.core.system.procfs import environ_of
 from raylaunch._internal.failures.errors import ConfigError
 
 logger = logging.getLogger("raylaunch")
@@ -69,11 +67,7 @@ class MaskChecker:
 
 def _has_fake_gpus(node: str) -> bool:
     """Return whether a node of this machine belongs to a `LocalCluster` that has invented its GPUs."""
-    for raylet in raylets():
-        with contextlib.suppress(psutil.Error):  # The raylet has exited, or belongs to another user.
-            if f"--node_id={node}" in raylet.process.cmdline():
-                return FAKE_GPUS in raylet.process.environ()
-    return False
+    return any(raylet.node_id == node and FAKE_GPUS in environ_of(raylet.process.pid) for raylet in raylets())
 
 
 def hooks(driver: Driver) -> RunHooks:

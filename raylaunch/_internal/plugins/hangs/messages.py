@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import signal
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,7 +10,7 @@ from typing import Any
 import psutil
 
 from raylaunch._internal.core.protocol.rank_link import RankClient, Request, connect_to_rank, socket_path
-from raylaunch._internal.core.system.procfs import STATE, stat_fields
+from raylaunch._internal.core.system.procfs import STATE, stat_fields, status_fields
 from raylaunch._internal.plugins.hangs.events import Collective
 
 #: Timeout for a rank's answer, in seconds.
@@ -105,7 +104,4 @@ def _lacks_descriptors(pid: int) -> bool:
 
 
 def _is_traced(pid: int) -> bool:
-    try:
-        return re.search(rb"TracerPid:\s+[1-9]", Path(f"/proc/{pid}/status").read_bytes()) is not None
-    except OSError:  # The process has exited.
-        return False
+    return status_fields(pid).get("TracerPid", "0") != "0"

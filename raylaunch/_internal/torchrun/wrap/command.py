@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import shutil
 import signal
@@ -14,6 +13,7 @@ from pathlib import Path
 
 from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.node.processes import find_marked, kill_tree, signal_all
+from raylaunch._internal.core.system.procfs import has_signal, status_fields
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.waiting import POLL_INTERVAL
 from raylaunch._internal.options.checks import checked_working_directory
@@ -89,15 +89,9 @@ def _supervise(command: Sequence[str], options: Sequence[str], directory: Path, 
 def _signal_command(directory: Path, number: int) -> None:
     """Signal the command's processes, including each `raylaunch run`, but neither Ray nor the ranks."""
     for process in find_marked((DIRECTORY_VARIABLE, str(directory))):
-        with contextlib.suppress(OSError):  # The process has exited.
-            if number != signal.SIGUSR1 or _has_handler(process.pid, number):
-                signal_all([process], number)
-
-
-def _has_handler(pid: int, number: int) -> bool:
-    """Return whether a process catches a signal. Linux shows these signals as a mask, in which bit 0 is signal 1."""
-    mask = Path(f"/proc/{pid}/status").read_bytes().partition(b"\nSigCgt:")[2].split()[0]
-    return bool(int(mask, base=16) & (1 << (number - 1)))
+        has_handler = has_signal(status_fields(process.pid).get("SigCgt", "0"), number)
+        if number != signal.SIGUSR1 or has_handler:
+            signal_all([process], number)
 
 
 def _start_watchdog(directory: Path) -> None:
