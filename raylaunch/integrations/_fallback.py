@@ -5,12 +5,12 @@ Each framework's own _fallback.py writes and finds the checkpoints, and calls a 
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from raylaunch._client import Client, CostMeter, wait_until
 from raylaunch._context import get_context
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.failures.errors import CheckpointError, PlannedExit
 from raylaunch.integrations._common import warn_once
 from raylaunch.state._checkpoints.room import require_room_for_program
@@ -119,11 +119,11 @@ class FallbackSaver:
 
     def _try_checkpoint(self, url: str, *, is_final: bool) -> bool:
         client = Client()
-        deadline = time.monotonic() + client.save_seconds
+        deadline = Deadline(client.save_seconds)
         while problems := self._attempt_checkpoint(url):
             self._discard(url)
             failure = f"the checkpoint {without_password(url)} has failed: {problems[0].text}"
-            may_wait = (is_final or client.is_asked_to_exit()) and time.monotonic() < deadline
+            may_wait = (is_final or client.is_asked_to_exit()) and not deadline.has_passed
             if not (any(problem.is_outage for problem in problems) and self.peers.is_true_on_any_rank(may_wait)):
                 warn_once(
                     f"{failure}. A restart or a new run would repeat all steps since the last complete checkpoint",

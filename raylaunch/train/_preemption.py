@@ -12,7 +12,6 @@ the latest checkpoint, as under Ray Train.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
@@ -20,6 +19,7 @@ import ray
 import ray.train
 
 from raylaunch import _client as client
+from raylaunch._deadlines import Deadline
 
 #: Without a checkpoint, the ranks exit at their first call that comes this many seconds after they saw the notice.
 #: A program that asks at the end of an epoch, and saves right afterwards, then doesn't lose that epoch.
@@ -45,7 +45,7 @@ class Preemptions:
         #: The latest result of `get_preemption_info`, and whether the program has reported a checkpoint after a result.
         self._info: Any = None
         self._has_saved = False
-        self._exit_due_at = math.inf
+        self._exit_deadline = Deadline(math.inf)
 
     def begin_generation(self, nodes: Sequence[str], *, restart_count: int) -> None:
         """Raise Ray Train's `PreemptionError` if too many generations have ended with a preemption."""
@@ -61,7 +61,7 @@ class Preemptions:
         self._restart_count = restart_count
         self._info = None
         self._has_saved = False
-        self._exit_due_at = math.inf
+        self._exit_deadline = Deadline(math.inf)
 
     def answer(self, notices: Sequence[RankNotice]) -> tuple[Any, bool]:
         """Return the result of `get_preemption_info`, and whether the ranks exit, given the notice of each rank."""
@@ -79,8 +79,8 @@ class Preemptions:
 
     def _is_exit_due(self, *, is_preempted: bool) -> bool:
         """Return whether ranks that have been asked to exit should do so without a further checkpoint."""
-        self._exit_due_at = min(self._exit_due_at, time.monotonic() + PATIENCE_SECONDS)
-        return self._has_saved or (not is_preempted and time.monotonic() >= self._exit_due_at)
+        self._exit_deadline = min(self._exit_deadline, Deadline(PATIENCE_SECONDS))
+        return self._has_saved or (not is_preempted and self._exit_deadline.has_passed)
 
     def _find_preemption(self, notices: Sequence[RankNotice]) -> Any:
         """Return a `PreemptionInfo` if the run is about to lose a node with ranks, and otherwise None."""
