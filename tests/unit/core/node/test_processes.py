@@ -194,6 +194,7 @@ def test_waiting_is_bounded(sleeper):
 
 def test_handles_work_in_a_sandbox_without_pidfds(pytestconfig):
     tests = "not_there or reused_pid or leaked or poller or zombie or bounded or descriptors or pending_sigkill"
+    tests += " or is_awaited"
     line = [sys.executable, old_kernel.__file__, "EPERM", sys.executable, "-m", "pytest", __file__, "-k", tests]
     ended = subprocess.run(line, cwd=pytestconfig.rootpath, capture_output=True, text=True)
     assert ended.returncode == 0, ended.stdout + ended.stderr

@@ -1,9 +1,10 @@
-"""Sessions with processes that this user can't end."""
+"""Sessions with processes that ignore SIGTERM, or that this user can't end."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -48,3 +49,18 @@ def test_only_the_rank_itself_holds_up_the_next(python, program, patience, is_st
     sessions.add(Process(leader.pid, start_time(leader.pid)), 1)
     with as_nobody():
         assert asyncio.run(sessions.terminate_older(2)) == (leader.pid if is_stuck else None)
+
+
+def test_a_kill_ends_a_grace_period_that_has_begun(python):
+    leader = python(f"import signal; signal.signal(signal.SIGTERM, lambda *_: print('ignored', flush=True)); {LEADER}")
+    assert leader.stdout.readline() == "up\n"
+
+    async def main():
+        sessions = RankSessions(stop_seconds=1000.0, kill_timeout=60.0)
+        termination = sessions.terminate(sessions.add(Process(leader.pid, start_time(leader.pid)), 1), 1000.0)
+        assert await asyncio.to_thread(leader.stdout.readline) == "ignored\n"
+        sessions.kill_all()
+        assert await asyncio.wait_for(termination, 60) is None
+
+    asyncio.run(main())
+    assert leader.wait() == -signal.SIGKILL
