@@ -9,6 +9,7 @@ follower, and report success. The signature therefore requires the user's secret
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import socket
@@ -72,7 +73,7 @@ class FollowerRecord:
 class Board:
     """A connection to the board of a job. `use_job_token` must be called first.
 
-    The constructor and all methods raise `ConnectionError` if the head doesn't answer.
+    The constructor and all methods but `remove_follower` raise `ConnectionError` if the head doesn't answer.
 
     Attributes:
         address: The address of Ray's GCS.
@@ -105,7 +106,8 @@ class Board:
         self._retry(lambda: self._connect().put(self._own_key, json.dumps(asdict(record)).encode()))
 
     def remove_follower(self) -> None:
-        self._connect().delete(self._own_key)
+        with contextlib.suppress(ConnectionError):  # A head that has gone no longer waits for this follower.
+            self._connect().delete(self._own_key)
 
     def read_followers(self) -> list[FollowerRecord]:
         entries = self._retry(lambda: self._connect().values(_FOLLOWER_PREFIX))

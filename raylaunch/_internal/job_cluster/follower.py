@@ -57,8 +57,7 @@ def follow(job: Job, invitation: Invitation, signals: deque[int], log: Callable[
         if exit_code is None:
             exit_code = _wait_for_end(job, board, node, signals=signals, log=log)
         if is_listening(board.address):
-            with contextlib.suppress(ConnectionError):
-                board.remove_follower()
+            board.remove_follower()
     return exit_code
 
 
@@ -180,8 +179,7 @@ def _wait_for_end(job: Job, board: Board, node: RayNode, *, signals: deque[int],
             log(f"error: the job's head at {job.endpoint} was killed or is unreachable. Start the job again")
             return os.EX_TEMPFAIL
         elif not node.is_alive():
-            with contextlib.suppress(ConnectionError):
-                board.remove_follower()
+            board.remove_follower()
             raise node.failure("has ended before the job")
         time.sleep(POLL_INTERVAL)
 

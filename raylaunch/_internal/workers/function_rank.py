@@ -70,8 +70,8 @@ from raylaunch._internal.core.rank.preload import (
 from raylaunch._internal.core.rank.process_group import DeviceError, JoinSetupError
 from raylaunch._internal.core.rank.progress import after_each_step
 from raylaunch._internal.core.rank.torch_settings import apply_settings
-from raylaunch._internal.core.rank.worker_process import WorkerProcess
-from raylaunch._internal.core.system.paths import describe_log_error
+from raylaunch._internal.core.rank.worker_process import WorkerProcess, print_to_log
+from raylaunch._internal.core.system.paths import describe_log_error, enter_if_possible
 from raylaunch._internal.core.system.timer import calling_if_slow
 from raylaunch._internal.core.system.user_forks import restore_in_forks
 from raylaunch._internal.failures.causes import Cause
@@ -136,8 +136,7 @@ class FunctionRank(WorkerProcess):
             The port of the store, or an `Ending` if this process can't become a rank.
         """
         sys.argv = list(self._config.argv)
-        with contextlib.suppress(OSError):  # If this fails, `enter_driver_directory` warns the user at the promotion.
-            os.chdir(self._config.cwd)
+        enter_if_possible(self._config.cwd)
 
         seeds.seed_spare()
         try:
@@ -252,7 +251,7 @@ class FunctionRank(WorkerProcess):
 
         ending = self._explain_second_join(outcome.ending)
         if ending.traceback:
-            _print_to_log(ending.traceback)
+            print_to_log(ending.traceback)
         # If train_fn called os.fork, the child process arrives here too. Only the rank may reply to the agent.
         if os.getpid() != rank_pid:
             if ending.kind is EndKind.RETURNED:
@@ -343,12 +342,6 @@ class FunctionRank(WorkerProcess):
         if is_collateral(error):
             return None
         return ending_of(error, no_restart_on=self._no_restart_on)
-
-
-def _print_to_log(text: str) -> None:
-    """Print to stderr and ignore errors. The disk may be full, or train_fn may have closed or replaced the stream."""
-    with contextlib.suppress(OSError, ValueError, AttributeError):
-        print(text, file=sys.stderr, flush=True)  # noqa: T201
 
 
 def _wait_for_threads(config: WorkerConfig) -> None:

@@ -498,9 +498,8 @@ def _first_opened_at(witness: Path | None) -> float:
     """Return the Unix time at which this run first opened the path on this node. A restart doesn't change that time."""
     if witness is not None:
         stamp = witness.with_suffix(".opened")
-        with contextlib.suppress(OSError):  # The file exists already, or the node's disk is full.
-            stamp.touch(exist_ok=False)
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(OSError):  # The node's disk may be full.
+            os.close(os.open(stamp, os.O_RDONLY | os.O_CREAT, 0o666))  # Unlike `touch`, this keeps a file's time.
             return stamp.stat().st_mtime
     return time.time()
 

@@ -88,17 +88,20 @@ class Console:
         An empty text erases the line. The update is skipped if the previous update is still waiting to be written.
         """
         if self._status_line_write is None or self._status_line_write.done():
-            with contextlib.suppress(RuntimeError):  # Thread pools accept no work while Python is exiting.
-                self._status_line_write = self._thread.submit(self._write_status_line, text)
-                self._status_line_write.add_done_callback(log_failure)
+            self._status_line_write = self._submit(self._write_status_line, text)
 
     def close(self) -> None:
         """Write incomplete last lines and close the files. If the console is blocked, the thread does that later."""
-        with contextlib.suppress(RuntimeError):  # Thread pools accept no work while Python is exiting.
-            last_write = self._thread.submit(self._finish)
-            last_write.add_done_callback(log_failure)
+        if last_write := self._submit(self._finish):
             futures.wait([last_write], CLOSE_TIMEOUT)
         self._thread.shutdown(wait=False)
+
+    def _submit(self, write: Callable[..., None], *arguments: object) -> futures.Future[None] | None:
+        with contextlib.suppress(RuntimeError):  # Thread pools accept no work while Python is exiting.
+            future = self._thread.submit(write, *arguments)
+            future.add_done_callback(log_failure)
+            return future
+        return None
 
     # -- methods that run in the writer thread -------------------------------------------------------------------------
 

@@ -37,8 +37,7 @@ def create_log_files(config: WorkerConfig, rank: RankSettings) -> RankFiles:
     """Create the rank's log directory and log files, and write `rank.note` to its stderr. Raises OSError."""
     files = make_rank_directory(config.log_folder, rank.assignment.generation, rank.assignment.rank)
     if rank.note:
-        with contextlib.suppress(OSError):  # The disk may be full.
-            shared_folders.write_text(files.stderr, f"{rank.note}\n")
+        shared_folders.write_if_possible(files.stderr, f"{rank.note}\n")
     return files
 
 

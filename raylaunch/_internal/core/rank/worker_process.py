@@ -86,9 +86,14 @@ def start_heartbeat(worker: int, directory: str, lease: float, exit_record: Exit
 
             if lease_expired:
                 reason = f"its lease expired after {lease:g} s without contact with the coordinator"
-                with contextlib.suppress(OSError, ValueError):  # The disk may be full, or stderr may be closed.
-                    print(f"raylaunch: this worker is exiting: {reason}", file=sys.stderr, flush=True)  # noqa: T201
+                print_to_log(f"raylaunch: this worker is exiting: {reason}")
                 exit_record.exit(1, reason)
             time.sleep(RECONNECT_DELAY)
 
     start_hidden_thread(send_heartbeats)
+
+
+def print_to_log(text: str) -> None:
+    """Print to stderr and ignore errors. The disk may be full, or train_fn may have closed or replaced the stream."""
+    with contextlib.suppress(OSError, ValueError, AttributeError):
+        print(text, file=sys.stderr, flush=True)  # noqa: T201

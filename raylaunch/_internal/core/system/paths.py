@@ -8,6 +8,7 @@ Further functions locate a rank's import record, choose the working directory of
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import stat
@@ -145,6 +146,12 @@ def working_directory() -> str:
         return os.getcwd()
     except FileNotFoundError:
         return ""
+
+
+def enter_if_possible(directory: str) -> None:
+    """Change the working directory of a future rank. A missing directory is reported when the rank starts."""
+    with contextlib.suppress(OSError):
+        os.chdir(directory)
 
 
 def can_enter(directory: str) -> bool:

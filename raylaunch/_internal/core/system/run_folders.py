@@ -18,6 +18,7 @@ import filecmp
 import os
 import re
 import shutil
+from pathlib import Path
 
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.failures.errors import ConfigError
@@ -132,9 +133,8 @@ def link_latest(folder: str, generation: int | None = None) -> None:
                 return
             generations = list(run_folder.glob("generation_*"))
             for link in [run_folder / "latest", *generations]:
-                with contextlib.suppress(OSError):  # The entry isn't a link, or another node has removed it.
-                    if link.readlink().parts[0] != submission:
-                        link.unlink()
+                if _linked_submission(link) not in (None, submission):
+                    link.unlink(missing_ok=True)
             with contextlib.suppress(FileExistsError):
                 (run_folder / "latest").symlink_to(submission)
             # Among the generations of an earlier release, a link would look like a part of that release's run.
@@ -150,7 +150,13 @@ def remove_old_logs(folder: str, generation: int, kept: int = 100) -> None:
             number = directory.name.rpartition("_")[2]
             if number.isdecimal() and 1 < int(number) <= generation - kept:
                 shutil.rmtree(directory, ignore_errors=True)
-                with contextlib.suppress(OSError):
-                    link = checked_folder / ".." / directory.name
-                    if link.readlink().parts[0] == os.path.basename(folder):
-                        link.unlink()
+                link = checked_folder / ".." / directory.name
+                if _linked_submission(link) == os.path.basename(folder):
+                    link.unlink(missing_ok=True)
+
+
+def _linked_submission(link: Path) -> str | None:
+    """Return the submission into which a link leads, or None if it isn't a link, or another node has removed it."""
+    with contextlib.suppress(OSError):
+        return os.readlink(link).partition("/")[0]
+    return None

@@ -123,6 +123,12 @@ def write_text(path: StrPath, text: str, *, named_by_user: bool = False) -> None
         file.write(text.encode(errors="backslashreplace"))  # The text may quote a path that isn't valid UTF-8.
 
 
+def write_if_possible(path: StrPath, text: str) -> None:
+    """Call `write_text` for a file that only helps a diagnosis. A full disk, for example, must not fail the caller."""
+    with contextlib.suppress(OSError):
+        write_text(path, text)
+
+
 @contextlib.contextmanager
 def own_folder(path: StrPath, *, create: int | None = None) -> Iterator[Path]:
     """Check that a directory belongs to a trusted user, and yield a path to it that no other user can redirect.

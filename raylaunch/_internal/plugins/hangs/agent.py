@@ -21,7 +21,6 @@ the first steps. An early event can cause a warning, but it ends the generation 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import threading
 import time
 from collections.abc import Awaitable, Callable
@@ -35,9 +34,9 @@ from raylaunch._internal.core.protocol.commands import KillWorkers, Process
 from raylaunch._internal.core.protocol.control_page import RankSteps, read_steps
 from raylaunch._internal.core.protocol.events import Event
 from raylaunch._internal.core.protocol.rank_link import control_page_path
-from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.background import Background
 from raylaunch._internal.core.system.procfs import STATE, start_time, stat_fields
+from raylaunch._internal.core.system.shared_folders import write_if_possible
 from raylaunch._internal.plugins.hangs.agent_activity import Usage, measure_usage
 from raylaunch._internal.plugins.hangs.agent_evidence import EvidenceSaver
 from raylaunch._internal.plugins.hangs.agent_survivors import kill_if_blocked
@@ -308,7 +307,7 @@ class IdleMonitor:
 
         # Write in a separate thread, because the file system of the logs may be the cause of the hang.
         stacks = inspection.threads or inspection.place
-        threading.Thread(target=_write_stacks, args=(rank.stacks_path, stacks), daemon=True).start()
+        threading.Thread(target=write_if_possible, args=(rank.stacks_path, stacks), daemon=True).start()
 
     def _sample_ranks(self, ranks: list[MonitoredRank]) -> None:
         """Update the idle time of each rank. This method blocks, so it runs in an executor thread."""
@@ -408,8 +407,3 @@ def _truncate(stack: str) -> str:
         return stack
     complete_lines, _, _ = stack[:MAX_STACK_LENGTH].rpartition("\n")
     return f"{complete_lines}\n  ..."
-
-
-def _write_stacks(path: Path, stacks: str) -> None:
-    with contextlib.suppress(OSError):  # The disk may be full.
-        shared_folders.write_text(path, stacks)

@@ -12,7 +12,6 @@ click also use exceptions for their control flow.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import re
@@ -37,8 +36,7 @@ def write_error_file(ending: Ending, path: str) -> None:
     """Write the exception that has ended a script in the format of torch's `@record`, for other tools."""
     extra = {"py_callstack": ending.traceback, "timestamp": str(int(time.time()))}
     entry = {"message": f"{ending.error_type}: {ending.message}", "extraInfo": extra}
-    with contextlib.suppress(OSError):  # The disk may be full. The exception is also printed to stderr.
-        shared_folders.write_text(path, json.dumps({"message": entry}))
+    shared_folders.write_if_possible(path, json.dumps({"message": entry}))  # The exception is also printed to stderr.
 
 
 def explain_ending(ending: Ending, error_file: str, stderr: str, *, recorded: Recorded, is_script: bool) -> Ending:

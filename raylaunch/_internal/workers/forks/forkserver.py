@@ -65,6 +65,7 @@ from raylaunch._internal.core.rank.preload import (
 )
 from raylaunch._internal.core.system import cuda_driver, shared_folders
 from raylaunch._internal.core.system.descriptors import is_own_user, short_path
+from raylaunch._internal.core.system.paths import enter_if_possible
 from raylaunch._internal.core.system.procfs import start_time
 from raylaunch._internal.workers.early_imports.forkserver import ScriptPreamble
 from raylaunch._internal.workers.early_imports.rank import EarlyImports
@@ -149,8 +150,7 @@ class Forkserver:
             sys.argv = list(self._config.argv)
         environ_before = dict(os.environ)
         # When torch is imported, it opens the file TORCH_LOGS_OUT, whose path may be relative.
-        with contextlib.suppress(OSError):
-            os.chdir(self._config.command.cwd)
+        enter_if_possible(self._config.command.cwd)
         try:
             with self._import_timeout():
                 if self._settings.name == SCRIPT_FORKSERVER:
@@ -199,8 +199,7 @@ class Forkserver:
             while True:
                 connection, _ = self._listener.accept()
                 connection.settimeout(1.0)
-                with contextlib.suppress(OSError):
-                    connection.recv(1)  # unread data would reset the connection
+                _discard_input(connection)  # unread data would reset the connection
                 _send(connection, None)
         os._exit(0)
 
@@ -294,9 +293,8 @@ class Forkserver:
 
     def _reap(self, fork: Fork) -> None:
         """Reap a fork that has exited, if the agent has closed the fork's connection."""
-        with contextlib.suppress(OSError):
-            if fork.connection.recv(1 << 16):  # discard a call sent to the dead fork
-                return
+        if _discard_input(fork.connection):  # a call sent to the dead fork
+            return
         self._selector.unregister(fork.connection)
         self._forks.remove(fork)
         fork.connection.close()
@@ -329,6 +327,13 @@ class Forkserver:
         if os.getpid() != self._pid:  # a fork that has not become a rank yet
             signal.signal(signum, signal.SIG_DFL)
             os.kill(os.getpid(), signum)
+
+
+def _discard_input(connection: socket.socket) -> bool:
+    """Read and drop what the agent has sent. Return False if there is nothing, as on a closed connection."""
+    with contextlib.suppress(OSError):
+        return bool(connection.recv(1 << 16))
+    return False
 
 
 def _send(connection: socket.socket, message: Any) -> None:

@@ -127,13 +127,14 @@ class LauncherTerminal:
 
             with self._lock:
                 prompt = min(self._prompts.values(), key=lambda candidate: candidate.rank, default=None)
-            waited = False
-            with contextlib.suppress(OSError, termios.error):  # the terminal is gone
-                waited = self._serve_prompt(prompt)
-            if not waited:
+            if not self._serve_if_connected(prompt):
                 self._closed.wait(POLL_INTERVAL)
-        with contextlib.suppress(OSError, termios.error):
-            self._serve_prompt(None)
+        self._serve_if_connected(None)
+
+    def _serve_if_connected(self, prompt: Prompt | None) -> bool:
+        with contextlib.suppress(OSError, termios.error):  # the terminal is gone
+            return self._serve_prompt(prompt)
+        return False
 
     def _serve_prompt(self, prompt: Prompt | None) -> bool:
         """Put the terminal into the mode that `prompt` needs, and forward keystrokes to the prompt's rank.
