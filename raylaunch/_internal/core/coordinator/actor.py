@@ -38,6 +38,7 @@ from raylaunch._internal.core.coordinator.machine import Coordinator, Decision
 from raylaunch._internal.core.coordinator.observer import ObservedCoordinator
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.events import Event, NodesProbed
+from raylaunch._internal.core.system.background import result_within
 from raylaunch._internal.core.system.pidfds import open_pidfd
 from raylaunch._internal.failures.errors import InternalError, RunInUseError
 from raylaunch._internal.options.timeouts import Timeouts
@@ -248,8 +249,7 @@ class CoordinatorActor:
         """
         await self._state_ready.wait()
         while True:
-            with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._probe_needed.wait(), self._heartbeats.poll_interval(self._node_count))
+            if await result_within(self._probe_needed.wait(), self._heartbeats.poll_interval(self._node_count)):
                 await asyncio.sleep(PROBE_DELAY)
             self._probe_needed.clear()
             if events := await self._poll_liveness():

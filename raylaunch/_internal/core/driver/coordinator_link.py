@@ -11,7 +11,6 @@ the backup and the later events, and repeats the call.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import logging
 import math
@@ -29,6 +28,7 @@ from raylaunch._internal.core.coordinator.machine import Decision
 from raylaunch._internal.core.driver.other_version import blame_other_version
 from raylaunch._internal.core.node.ray_errors import ending_from
 from raylaunch._internal.core.protocol.events import Event
+from raylaunch._internal.core.system.background import result_within
 from raylaunch._internal.failures.endings import EndKind
 from raylaunch._internal.failures.errors import ConfigError
 
@@ -167,13 +167,15 @@ class CoordinatorLink:
         if len(self._history) <= MAX_HISTORY_EVENTS:
             return
 
-        with contextlib.suppress(ray.exceptions.RayError, asyncio.TimeoutError):  # The driver loop will try again.
-            reply = asyncio.wrap_future(self._actor.dump_state.remote().future())
-            event_count, state = await asyncio.wait_for(reply, REPLY_TIMEOUT)
-            if event_count < self._backup.event_count:
-                return  # The coordinator has just restarted, and has lost its state.
-            del self._history[: event_count - self._backup.event_count]
-            self._backup = _StateBackup(event_count, state)
+        reply = asyncio.wrap_future(self._actor.dump_state.remote().future())
+        dump = await result_within(reply, REPLY_TIMEOUT, expected=(ray.exceptions.RayError,))
+        if dump is None:
+            return  # The driver loop will try again.
+        event_count, state = dump
+        if event_count < self._backup.event_count:
+            return  # The coordinator has just restarted, and has lost its state.
+        del self._history[: event_count - self._backup.event_count]
+        self._backup = _StateBackup(event_count, state)
 
     async def _restore(self, *, handled_count: int, target_count: int) -> None:
         """Bring a restarted coordinator, which has handled `handled_count` events, up to `target_count` events."""

@@ -54,7 +54,7 @@ from raylaunch._internal.core.driver.outcome import build_error, build_result, r
 from raylaunch._internal.core.protocol import commands, events, facts
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system import own_ray
-from raylaunch._internal.core.system.background import Background, restart_after_errors
+from raylaunch._internal.core.system.background import Background, restart_after_errors, result_within
 from raylaunch._internal.failures.endings import EndKind
 from raylaunch._internal.failures.errors import ConfigError, InternalError
 from raylaunch._internal.failures.signals import SIGTERM
@@ -397,8 +397,7 @@ class DriverLoop:
 
     async def _wait_for_events(self) -> None:
         """Wait until an event is posted, or until the next call to the coordinator is due."""
-        with contextlib.suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(self._wakeup.wait(), MAX_CALL_INTERVAL)
+        await result_within(self._wakeup.wait(), MAX_CALL_INTERVAL)
         self._wakeup.clear()
 
         if time.monotonic() > self._last_event_at + TICK_INTERVAL:
@@ -500,10 +499,9 @@ class DriverLoop:
         description = self._loop.run_in_executor(
             None, placement.describe_shortage, self._spec, groups, self._caller.describe
         )
-        try:
-            return await asyncio.wait_for(description, RESOURCE_QUERY_TIMEOUT)
-        except asyncio.TimeoutError:
-            return "Ray's head node doesn't answer: it may be down, or unreachable from this node"
+        no_answer = "Ray's head node doesn't answer: it may be down, or unreachable from this node"
+        shortage = await result_within(description, RESOURCE_QUERY_TIMEOUT)
+        return no_answer if shortage is None else shortage
 
     # -- background tasks that produce events --------------------------------------------------------------------------
 

@@ -17,7 +17,7 @@ import math
 import pickle
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
@@ -37,7 +37,7 @@ from raylaunch._internal.core.protocol.commands import CleanupDirectory, Command
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.inline import to_pieces
 from raylaunch._internal.core.protocol.messages import AgentEvent, AgentReply, CommandBatch
-from raylaunch._internal.core.system.background import Background, restart_after_errors
+from raylaunch._internal.core.system.background import Background, restart_after_errors, result_within
 from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.options.timeouts import MAX_RETRANSMISSION_SECONDS
 from raylaunch._internal.private_apis import ray_private
@@ -256,10 +256,9 @@ class Nodes:
         link = self._links.get(node)
         if link is None:
             return None
-        with contextlib.suppress(ray.exceptions.RayError, asyncio.TimeoutError):  # The node may have died.
-            pickled: bytes | None = await asyncio.wait_for(link.actor.exception.remote(worker), EXCEPTION_TIMEOUT)
-            return pickled
-        return None
+        answer: Awaitable[bytes | None] = link.actor.exception.remote(worker)
+        # The node may have died.
+        return await result_within(answer, EXCEPTION_TIMEOUT, expected=(ray.exceptions.RayError,))
 
     async def clean_directory(self, node: str, directory: CleanupDirectory) -> None:
         """Let an agent delete a library's temporary checkpoints in a directory. A failure causes only a warning."""

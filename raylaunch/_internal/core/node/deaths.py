@@ -57,7 +57,7 @@ from raylaunch._internal.core.node.worker import WorkerKind
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.exit_record import REPLACED, Recorded, record_kill
 from raylaunch._internal.core.protocol.rank_link import connect_to_rank, exit_record_path, remove_worker_files
-from raylaunch._internal.core.system.background import Background, restart_after_errors
+from raylaunch._internal.core.system.background import Background, restart_after_errors, result_within
 from raylaunch._internal.core.system.process_control import may_signal
 from raylaunch._internal.failures.endings import Ending, EndKind
 
@@ -217,8 +217,7 @@ class DeathMonitor:
         deadline = Deadline(seconds)
         while any(worker in self._handles for worker in workers) and not deadline.has_passed:
             self._exit_occurred.clear()
-            with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._exit_occurred.wait(), deadline.remaining)
+            await result_within(self._exit_occurred.wait(), deadline.remaining)
 
     def _on_exit(self, worker: int) -> None:
         """Stop watching a process that has exited, and schedule its event and its cleanup."""
@@ -278,10 +277,7 @@ class DeathMonitor:
         search = asyncio.get_running_loop().run_in_executor(
             self._log_reader, explain_abort, ending, stderr_path, ending.traceback
         )
-        try:
-            return await asyncio.wait_for(search, LOG_READ_TIMEOUT) or ending
-        except asyncio.TimeoutError:  # The file system with the logs hangs.
-            return ending
+        return await result_within(search, LOG_READ_TIMEOUT) or ending  # The file system with the logs may hang.
 
     @restart_after_errors
     async def _clean_up(self) -> None:

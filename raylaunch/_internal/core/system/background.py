@@ -7,6 +7,8 @@ An error beside the ranks must not end the training, but the user must learn of 
 - A single step whose failure must not affect its caller runs in `log_errors`.
 - Python itself reports the exception of any other thread or callback. An agent has no console, so it calls
   `forward_errors` to send all these messages to the driver.
+
+`result_within` waits for work that may be late without being an error.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ import functools
 import logging
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any, ParamSpec, TypeVar
 
 logger = logging.getLogger("raylaunch")
@@ -28,6 +30,7 @@ RESTART_DELAY = 0.5
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
+_Errors = tuple[type[Exception], ...]
 
 
 class Background:
@@ -52,6 +55,15 @@ class Background:
         """Wait up to `seconds`, or without a limit if that is None, for the current tasks to finish."""
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=seconds)
+
+
+async def result_within(work: Awaitable[_T], seconds: float, *, expected: _Errors = ()) -> _T | None:
+    """Return the result of `work`, or None after an `expected` error or after `seconds`, which cancels the work."""
+    errors: _Errors = (asyncio.TimeoutError, *expected)
+    try:
+        return await asyncio.wait_for(work, seconds)
+    except errors:
+        return None
 
 
 def log_failure(future: asyncio.Future[Any] | concurrent.futures.Future[Any]) -> None:
@@ -120,7 +132,7 @@ def _log_new_errors(task_name: str, logged_types: set[type]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def log_errors(action: str, *, expected: tuple[type[Exception], ...] = ()) -> Iterator[None]:
+def log_errors(action: str, *, expected: _Errors = ()) -> Iterator[None]:
     """Suppress the block's exception. Unless it is `expected`, log that raylaunch couldn't perform `action`."""
     try:
         yield

@@ -10,7 +10,6 @@ and any other node may be lost during the run.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import pickle
 from collections.abc import Callable, Mapping, Sequence
@@ -23,7 +22,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.commands import ImportEarly, KillWorkers, StartWorker
 from raylaunch._internal.core.protocol.config import WorkerConfig
-from raylaunch._internal.core.system.background import Background
+from raylaunch._internal.core.system.background import Background, result_within
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_spec import plain
 from raylaunch._internal.options.splits import as_split
@@ -120,12 +119,10 @@ class SplitterManager:
 
     async def _stop_splitter(self, splitter: Any, *, delay: float) -> None:
         """Wait for `delay` seconds, ask a splitter to stop reading, and then kill it."""
-        with contextlib.suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(self._closed.wait(), delay)
+        await result_within(self._closed.wait(), delay)
 
         if ray.is_initialized():  # Ray 2.60 would reinitialize itself after a shutdown.
-            with contextlib.suppress(asyncio.TimeoutError, ray.exceptions.RayError):
-                await asyncio.wait_for(splitter.stop.remote(), STOP_TIMEOUT)
+            await result_within(splitter.stop.remote(), STOP_TIMEOUT, expected=(ray.exceptions.RayError,))
         if ray.is_initialized():
             ray.kill(splitter)
 

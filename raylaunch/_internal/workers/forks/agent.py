@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import socket
 from collections.abc import Callable, Mapping
@@ -14,7 +13,7 @@ from raylaunch._internal.core.node.worker import NodeWorker, WorkerKind
 from raylaunch._internal.core.protocol.commands import FindLatest, Process, StartWorker, UseLatest
 from raylaunch._internal.core.protocol.events import LatestFound, WorkerFailed
 from raylaunch._internal.core.protocol.messages import UserMessage
-from raylaunch._internal.core.system.background import Background
+from raylaunch._internal.core.system.background import Background, result_within
 from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.workers.forks.agent_command_worker import CommandWorker
 from raylaunch._internal.workers.forks.agent_forkserver import start_forkservers
@@ -107,8 +106,7 @@ class Forks(WorkerKind):
         Unless `at_once` is set, the ranks have `timeouts.shutdown` seconds to exit after SIGTERM.
         """
         timeout = 0.0 if at_once else self._config.spec.timeouts.shutdown
-        with contextlib.suppress(asyncio.TimeoutError):  # the agent kills the remaining processes
-            await asyncio.wait_for(self._sessions.terminate_older(), timeout)
+        await result_within(self._sessions.terminate_older(), timeout)  # The agent kills the remaining processes.
 
         loop = asyncio.get_running_loop()
         shutdowns = [loop.run_in_executor(None, forkserver.shut_down, at_once) for forkserver in self._forkservers]
