@@ -100,11 +100,12 @@ def attributes_of(container: Any) -> dict[str, Any]:
     if not is_own_namespace(container):
         attributes.update(_namespace(container))
     for cls in type(container).__mro__:
-        slots = vars(cls).get("__slots__", ())
-        slot_names = {slots} if isinstance(slots, str) else set(slots) - {"__dict__", "__weakref__"}
-        for name in slot_names:
-            with contextlib.suppress(AttributeError):
-                attributes[name] = object.__getattribute__(container, name)
+        # The descriptors have the real names, whereas `__slots__` lists a private name before Python has mangled it.
+        members = vars(cls) if "__slots__" in vars(cls) else {}
+        for name, member in members.items():
+            if isinstance(member, types.MemberDescriptorType):
+                with contextlib.suppress(AttributeError):  # The slot is empty.
+                    attributes[name] = object.__getattribute__(container, name)
     return dict(sorted(attributes.items()))
 
 

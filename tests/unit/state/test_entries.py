@@ -107,6 +107,23 @@ class Record(NamedTuple):
     value: torch.Tensor
 
 
+class Losses(list):
+    __slots__ = ("__total", "unset")
+
+    def __init__(self):
+        self.__total = 0
+
+    def add(self, loss):
+        self.__total += loss
+        self.append(self.__total)
+
+
+@training
+def a_container_with_a_private_slot():
+    losses = Losses()
+    return Training({"losses": losses}, lambda step, _: losses.add(step + 1), lambda _: list(losses))
+
+
 @training
 def standard_containers():
     recent = collections.deque(maxlen=3)
