@@ -16,6 +16,7 @@ from raylaunch._context import Context, get_context
 from raylaunch._internal.core.system.env import device_order
 from raylaunch._internal.failures.errors import RaylaunchError
 from raylaunch._internal.options.checks import is_int
+from raylaunch._internal.text import function_name
 from raylaunch.elastic._rank_info import RankInfo
 
 #: This variable describes a rank's launcher to the processes that the rank spawns.
@@ -54,7 +55,7 @@ class RankEntrypoint:
     def __init__(self, launcher: RankInfo, function: Callable[..., Any]) -> None:
         self._launcher = launcher
         self._function = function
-        self.__name__ = str(getattr(function, "__name__", None) or type(function).__name__)
+        self.__name__ = function_name(function)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Activate the launcher before the function is unpickled, because its modules may ask for the launcher."""

@@ -162,23 +162,20 @@ class ElasticLauncher(RankInfo):
 
                 debug_launcher = launcher.clone().update_params(eager_mode=True)
         """
-        changes = {**(params or {}), **more}
-        for name in changes:
-            self._check_settable(name)
-            if name not in PARAMETER_NAMES:
-                raise ConfigError(unknown_parameter_message(name))
-        object.__setattr__(self, "_params", replace(self._params, **changes))
+        self._change({**(params or {}), **more}, error_type=ConfigError)
         return self
 
     def __setattr__(self, name: str, value: Any) -> None:
-        self._check_settable(name)
-        if name not in PARAMETER_NAMES:
-            raise AttributeError(unknown_parameter_message(name))
-        object.__setattr__(self, "_params", replace(self._params, **{name: value}))
+        self._change({name: value}, error_type=AttributeError)
 
-    def _check_settable(self, name: str) -> None:
-        if self._frozen:
-            raise FrozenInstanceError(f"{name}: the launcher is frozen; use clone() to get one that isn't")
+    def _change(self, changes: Mapping[str, Any], *, error_type: type[Exception]) -> None:
+        """Set parameters. If a name is unknown, raise `error_type` and change nothing."""
+        for name in changes:
+            if self._frozen:
+                raise FrozenInstanceError(f"{name}: the launcher is frozen; use clone() to get one that isn't")
+            if name not in PARAMETER_NAMES:
+                raise error_type(unknown_parameter_message(name))
+        object.__setattr__(self, "_params", replace(self._params, **changes))
 
     def __getattr__(self, name: str) -> Any:
         """Make every parameter readable as an attribute."""

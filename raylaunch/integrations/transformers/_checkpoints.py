@@ -17,7 +17,7 @@ import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar, cast
 
 from accelerate.utils import broadcast_object_list
 
@@ -36,6 +36,8 @@ from raylaunch.integrations.transformers._support import (
     STATE_FILE,
 )
 from raylaunch.state._checkpoints.root import StorageRoot
+
+T = TypeVar("T")
 
 #: The key of the initial `StepLayout` in `TrainerState.stateful_callbacks`, a dict that Trainer saves in its
 #: checkpoints.
@@ -70,8 +72,7 @@ class Branch:
         if get_context().rank == 0:
             with contextlib.suppress(FileNotFoundError, NotADirectoryError):
                 fields = json.loads(Path(directory, _BRANCH_FILE).read_bytes())
-        (fields,) = broadcast_object_list([fields])
-        return Branch(**fields)
+        return Branch(**from_rank_0(fields))
 
     def write(self, directory: str, *, new_start: TrainerCheckpoint | None) -> None:
         """Write the record. If the user has chosen a `new_start`, first delete the fallback's other checkpoints."""
@@ -83,13 +84,8 @@ class Branch:
             for path in _list(Path(directory), "checkpoint-*"):
                 if path.resolve() != Path(new_start.path).resolve():
                     shutil.rmtree(path, ignore_errors=True)
-        if context.rank != 0:
-            return
-        try:
-            os.makedirs(directory, exist_ok=True)
-            StorageRoot(directory).write_atomically(_BRANCH_FILE, json.dumps(asdict(self)).encode())
-        except OSError as error:
-            warn_once(f"{directory} can't be written, so a restart may repeat steps: {error}", topic="branch")
+        failure = f"{directory} can't be written, so a restart may repeat steps"
+        _write_record(directory, _BRANCH_FILE, asdict(self), failure=failure)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -240,9 +236,7 @@ def find_checkpoint(requested: Any, output_dir: str, *, branch: str | None = Non
             if checkpoint is None and _is_checkpoint_in_output_dir(requested, output_dir):
                 checkpoint = _newest_checkpoint(output_dir)
 
-    broadcast_buffer = [checkpoint]
-    broadcast_object_list(broadcast_buffer)
-    return broadcast_buffer[0]
+    return from_rank_0(checkpoint)
 
 
 def identify_request(requested: Any, checkpoint: TrainerCheckpoint | None) -> str | None:
@@ -276,14 +270,24 @@ def earlier_training_error(path: object) -> StateError:
 
 def record_stop(directory: str, *, step: int, is_final: bool) -> None:
     """Record a callback's stop for the fallback. The step's checkpoint may have been written before the decision."""
-    context = get_context()
-    if context.rank == 0 and context.is_current():
-        stop = {"step": step, "is_final": is_final, "run_id": context.run_id}
+    stop = {"step": step, "is_final": is_final, "run_id": get_context().run_id}
+    failure = f"the stop at step {step} can't be recorded, so a restart may train on"
+    _write_record(directory, _STOP_FILE, stop, failure=failure)
+
+
+def _write_record(directory: str, name: str, record: Mapping[str, Any], *, failure: str) -> None:
+    """Let rank 0 write a JSON file, unless a restart has replaced that rank. `failure` is the warning for an error."""
+    if get_context().rank == 0 and get_context().is_current():
         try:
             os.makedirs(directory, exist_ok=True)
-            StorageRoot(directory).write_atomically(_STOP_FILE, json.dumps(stop).encode())
+            StorageRoot(directory).write_atomically(name, json.dumps(record).encode())
         except OSError as error:
-            warn_once(f"the stop at step {step} can't be recorded, so a restart may train on: {error}", topic="stop")
+            warn_once(f"{failure}: {error}", topic=name)
+
+
+def from_rank_0(value: T) -> T:
+    """Return the value that rank 0 has passed. All ranks must call this function."""
+    return cast("T", broadcast_object_list([value])[0])
 
 
 def is_stopped_at(directory: str, *, step: int) -> bool:
@@ -293,15 +297,13 @@ def is_stopped_at(directory: str, *, step: int) -> bool:
         with contextlib.suppress(FileNotFoundError, NotADirectoryError, ValueError):
             stop = json.loads(Path(directory, _STOP_FILE).read_bytes())
             is_stopped = stop["step"] == step and (stop["is_final"] or is_restart_of(stop["run_id"]))
-    (is_stopped,) = broadcast_object_list([is_stopped])
-    return bool(is_stopped)
+    return from_rank_0(is_stopped)
 
 
 def has_later_calls(output_dir: str) -> bool:
     """Return whether a second call of `train` has used a directory. All ranks must call this function."""
     directories = _list(Path(output_dir), "_raylaunch*-2*") if get_context().rank == 0 else []
-    (directories,) = broadcast_object_list([directories])
-    return bool(directories)
+    return from_rank_0(bool(directories))
 
 
 def _is_checkpoint_in_output_dir(requested: Any, output_dir: str) -> bool:
@@ -350,7 +352,7 @@ def prune_checkpoints(directory: str, *, keep: int) -> None:
     kept_names = []
     if context.rank == 0 and context.is_current():
         kept_names = [Path(checkpoint.path).name for checkpoint in _complete_checkpoints(directory)][:keep]
-    (kept_names,) = broadcast_object_list([kept_names])
+    kept_names = from_rank_0(kept_names)
 
     # With `save_on_each_node`, each node has a directory of its own.
     if kept_names and context.local_rank == 0:

@@ -53,33 +53,32 @@ class StepLayout:
         return self.samples_per_pass * self.accumulation
 
 
-def _is_same_experiment(saved: StepLayout, current: StepLayout) -> bool:
-    """Return whether the program has kept either each rank's share of a step or the global batch."""
+def continued_layout(saved: StepLayout, current: StepLayout, *, requested: Any, policy: str) -> StepLayout:
+    """Return the initial layout with which training continues.
+
+    A program may choose another global batch only if it has `requested` a checkpoint with `resume_from_checkpoint`.
+
+    Raises:
+        StateError: A new run asks for another global batch, which the saved training run would ignore.
+    """
     has_same_share = current.batch_size * current.accumulation == saved.batch_size * saved.accumulation
-    return has_same_share or current.global_batch_size == saved.global_batch_size
-
-
-def refuse_other_layout(saved: StepLayout, current: StepLayout, *, policy: str) -> None:
-    """Raise `StateError` if a new run asks for another global batch, which the saved training run would ignore."""
-    if policy == "error" and not is_restart() and not _is_same_experiment(saved, current):
+    if has_same_share or current.global_batch_size == saved.global_batch_size:
+        return saved
+    if requested:
+        warn_once(
+            f"a step had {saved.global_batch_size} samples, and has {current.global_batch_size} from now on. Trainer"
+            " computes its position from the number of steps, so samples may be repeated or skipped",
+            topic="batch size",
+        )
+        return current
+    if policy == "error" and not is_restart():
         raise StateError(
             f"the saved training run has {saved.global_batch_size} samples in a step, but the program asks for"
             f" {current.global_batch_size}. For a new experiment, choose another output_dir, and another path if you"
             ' pass one. To continue with the saved global batch, pass hyperparameter_policy="saved". To continue with'
             " the new one, pass resume_from_checkpoint=True"
         )
-
-
-def requested_layout(saved: StepLayout, current: StepLayout) -> StepLayout:
-    """Return the initial layout for `resume_from_checkpoint`, with which a program may choose another global batch."""
-    if _is_same_experiment(saved, current):
-        return saved
-    warn_once(
-        f"a step had {saved.global_batch_size} samples, and has {current.global_batch_size} from now on. Trainer"
-        " computes its position from the number of steps, so samples may be repeated or skipped",
-        topic="batch size",
-    )
-    return current
+    return saved
 
 
 def adapted_accumulation(initial: StepLayout, current: StepLayout, *, ignored: Collection[str]) -> int:

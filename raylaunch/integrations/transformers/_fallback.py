@@ -16,7 +16,6 @@ import uuid
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
-from accelerate.utils import broadcast_object_list
 from transformers import TrainerCallback
 from transformers.trainer_utils import SaveStrategy
 
@@ -41,6 +40,7 @@ from raylaunch.integrations.transformers._checkpoints import (
     TrainerCheckpoint,
     earlier_training_error,
     find_checkpoint,
+    from_rank_0,
     has_later_calls,
     identify_request,
     is_out_of_patience,
@@ -57,12 +57,7 @@ from raylaunch.integrations.transformers._contents import (
     restore_callbacks,
     schedule_settings,
 )
-from raylaunch.integrations.transformers._data import (
-    StepLayout,
-    adapted_accumulation,
-    refuse_other_layout,
-    requested_layout,
-)
+from raylaunch.integrations.transformers._data import StepLayout, adapted_accumulation, continued_layout
 from raylaunch.integrations.transformers._support import (
     SAVING_ATTRIBUTES,
     SUMMARY_KEYS,
@@ -115,7 +110,7 @@ def train_with_checkpoints(
     digest = data_digest(trainer.train_dataset, name=name)
     if args.process_index == 0 and checkpoint is not None and checkpoint != requested_checkpoint:
         digest = without_caches(digest, trainer.train_dataset, saved=checkpoint.data_digest, name=name)
-    (digest,) = broadcast_object_list([digest])
+    digest = from_rank_0(digest)
     is_stopped = False
     if checkpoint is not None:
         is_stopped = checkpoint.is_stopped_early and checkpoint == newest_checkpoint
@@ -189,9 +184,12 @@ def _choose_branch(
     # An unmodified program doesn't expect to continue from the checkpoints that a successful run has left.
     ignores_earlier_checkpoints = saved.run_id is None and getattr(trainer, UNMODIFIED_FLAG, False)
     name = uuid.uuid4().hex if is_abandoning or ignores_earlier_checkpoints else saved.name
-    (name,) = broadcast_object_list([name])
-    directories = sorted(cleanup_directories)
-    branch = Branch(name=name, request=request, run_id=get_context().run_id, cleanup_directories=directories)
+    branch = Branch(
+        name=from_rank_0(name),
+        request=request,
+        run_id=get_context().run_id,
+        cleanup_directories=sorted(cleanup_directories),
+    )
     return branch, is_abandoning
 
 
@@ -228,10 +226,9 @@ def _choose_layout(
     elif not args.accelerator_config.split_batches:
         if checkpoint is not None:
             initial_layout = checkpoint.initial_layout(current_layout)
-        if requested:
-            initial_layout = requested_layout(initial_layout, current_layout)
-        elif not args.auto_find_batch_size:
-            refuse_other_layout(initial_layout, current_layout, policy=policy)
+        # With `auto_find_batch_size`, Trainer itself may have changed the batch size, so a difference isn't refused.
+        layout_policy = "saved" if args.auto_find_batch_size else policy
+        initial_layout = continued_layout(initial_layout, current_layout, requested=requested, policy=layout_policy)
         accumulation = adapted_accumulation(initial_layout, current_layout, ignored=ignored)
     return initial_layout, accumulation
 

@@ -43,12 +43,7 @@ from raylaunch.integrations.transformers._contents import (
     TrainerProgress,
     refuse_moving_reference,
 )
-from raylaunch.integrations.transformers._data import (
-    StepLayout,
-    adapted_accumulation,
-    refuse_other_layout,
-    requested_layout,
-)
+from raylaunch.integrations.transformers._data import StepLayout, adapted_accumulation, continued_layout
 from raylaunch.integrations.transformers._snapshots import StateCallback
 from raylaunch.integrations.transformers._support import skip_training_if_finished
 from raylaunch.state._driven import DrivenState
@@ -75,16 +70,14 @@ def train_with_state(
     args = trainer.args
     start = _find_starting_point(args, requested, state_options["path"])
     current_layout = StepLayout.from_arguments(args)
-    if requested:
-        start = replace(start, layout=requested_layout(start.layout, current_layout))
-    else:
-        refuse_other_layout(start.layout, current_layout, policy=state_options["hyperparameter_policy"])
-    initial_layout = start.layout
+    policy = state_options["hyperparameter_policy"]
+    initial_layout = continued_layout(start.layout, current_layout, requested=requested, policy=policy)
+    start = replace(start, layout=initial_layout)
 
     # With group_by_length, the order of the samples depends on the product of the batch size and the accumulation.
     # Create the loader with the initial value of that product.
     initial_accumulation = max(1, initial_layout.batch_size * initial_layout.accumulation // current_layout.batch_size)
-    counts = start.counts(args, policy=state_options["hyperparameter_policy"])
+    counts = start.counts(args, policy=policy)
     callback = StateCallback(trainer, start=start, counts=counts, state_options=state_options)
     get_train_dataloader = _loader_factory(trainer, callback, accumulation=initial_accumulation)
     if start.progress is None and start.checkpoint is None:
@@ -100,7 +93,7 @@ def train_with_state(
         elif start.checkpoint is not None:
             checkpoint_path = start.checkpoint.path
             start.checkpoint.warn_if_weights_only()
-            warn_if_policy_is_ignored(state_options["hyperparameter_policy"])
+            warn_if_policy_is_ignored(policy)
             refuse_moving_reference(trainer, ignored=state_options["ignore_warnings"])
             stack.enter_context(override_attributes(trainer, _load_optimizer_and_scheduler=callback.load_optimizer))
             is_stopped = start.checkpoint.is_stopped_early and requested is True and is_first_call
