@@ -42,7 +42,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec
 
 import torch
 
@@ -74,6 +74,7 @@ from raylaunch.state._tensors import Chunk, digest
 if TYPE_CHECKING:
     from raylaunch.state._checkpoints.storage import CheckpointStore
 
+P = ParamSpec("P")
 #: How long to wait for the background threads after an early exit from the loop, in seconds. The wait is bounded
 #: because another rank may be hanging.
 BACKGROUND_WORK_TIMEOUT = 10.0
@@ -143,9 +144,7 @@ class Saver:
         self._overhead = overhead
         self._copy_durations: deque[float] = deque(maxlen=MEDIAN_WINDOW)
         self._mirror_durations: deque[float] = deque(maxlen=MEDIAN_WINDOW)
-        self._threads = ThreadPoolExecutor(
-            max_workers=2, thread_name_prefix="raylaunch-state", initializer=_gpu_selector()
-        )
+        self._select_gpu = _gpu_selector()
         self._pending_vote: Future[None] | None = None
         self._pending_checkpoint: Future[None] | None = None
         #: This event is clear while the checkpoint's thread is copying tensors from a snapshot.
@@ -554,8 +553,7 @@ class Saver:
                 self._wait_for_checkpoint(must_succeed=False)
 
     def release_threads(self) -> None:
-        """Let the threads exit after their current work, and unmap the snapshots, which the agent continues to hold."""
-        self._threads.shutdown(wait=False)
+        """Unmap the snapshots once the threads have finished with them. The agent continues to hold the snapshots."""
         self._snapshot_store = None
 
     def release_groups(self) -> None:
@@ -569,6 +567,13 @@ class Saver:
     def has_storage(self) -> bool:
         """Whether checkpoints are written."""
         return self._checkpoint_store is not None
+
+    def _start_thread(self, job: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> Future[None]:
+        """Run a job in a thread that ends with the job. An idle thread would hang a program that joins all threads."""
+        executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="raylaunch-state", initializer=self._select_gpu)
+        future = executor.submit(job, *args, **kwargs)
+        executor.shutdown(wait=False)
+        return future
 
     # -- snapshots ---------------------------------------------------------------------------------------------------
 
@@ -615,7 +620,7 @@ class Saver:
         copied = CopiedState(capture, snapshot_store.copies)  # The vote resets the store's attribute.
         self._vote_count += 1
         self._snapshot_step = step
-        self._pending_vote = self._threads.submit(
+        self._pending_vote = self._start_thread(
             self._complete_snapshot,
             snapshot_store,
             step,
@@ -765,7 +770,7 @@ class Saver:
         self._schedule.checkpoint_at = time.monotonic() + self.save_interval_seconds
         if deferred_copies:
             self._snapshots_are_free.clear()
-        self._pending_checkpoint = self._threads.submit(
+        self._pending_checkpoint = self._start_thread(
             self._write,
             self._checkpoint_store,
             capture,

@@ -8,6 +8,7 @@ import random
 import signal
 import subprocess
 import sys
+import threading
 import time
 from types import SimpleNamespace
 
@@ -382,3 +383,31 @@ def test_a_join_inside_a_step_resumes_exactly(cluster):
     assert isinstance(expected[0], float), expected
     cluster.run("ab", train, dies_at(3))
     assert cluster.run("ab", train, lambda _: None) == expected
+
+
+@pytest.mark.parametrize("uses_with", [True, pytest.param(False, marks=pytest.mark.nightly)])
+def test_a_program_can_join_all_threads_between_epochs_and_after_the_loop(cluster, tmp_path, uses_with):
+    def train():
+        earlier_threads = set(threading.enumerate())
+        endless = set()
+
+        def join_all():
+            for thread in set(threading.enumerate()) - earlier_threads - endless:
+                thread.join(20)
+                if thread.is_alive():
+                    endless.add(thread)
+
+        state = raylaunch.State(
+            {"weight": torch.zeros(3)}, path=tmp_path / "run", overhead="every_step", save_interval_seconds=0
+        )
+        with state if uses_with else contextlib.nullcontext():
+            loader = state.loader(range(4), 2)
+            for _ in state.epochs(2):
+                list(loader)
+                if dist.get_rank() == 0:  # The threads' collectives must not depend on a join in the other rank.
+                    join_all()
+                dist.barrier()
+            join_all()
+        return state.step, [thread.name for thread in endless]
+
+    assert cluster.run("ab", train) == [(4, []), (4, [])]
