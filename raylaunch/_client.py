@@ -38,6 +38,7 @@ from raylaunch._internal.core.system.cgroups import free_memory
 from raylaunch._internal.core.system.descriptors import open_memory_file
 from raylaunch._internal.core.system.import_hooks import when_imported
 from raylaunch._internal.core.system.own_ray import import_ray
+from raylaunch._internal.core.system.timer import calling_if_slow
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import check_integer, refuse_other_accelerators, require_linux
 from raylaunch._internal.options.run_options import Options
@@ -48,7 +49,16 @@ if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
 
 #: The names that this module only passes on.
-__all__ = ["STEPS_LIMIT", "CustomSplit", "StateAction", "check_integer", "free_memory", "wait_until", "when_imported"]
+__all__ = [
+    "STEPS_LIMIT",
+    "CustomSplit",
+    "StateAction",
+    "calling_if_slow",
+    "check_integer",
+    "free_memory",
+    "wait_until",
+    "when_imported",
+]
 
 #: The value that `CostMeter` takes instead of a step if there is no snapshot or checkpoint.
 NOT_SAVED = -1

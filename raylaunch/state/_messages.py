@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import threading
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 
-from raylaunch._client import Client
+from raylaunch._client import Client, calling_if_slow
 from raylaunch._internal.failures.errors import StateError
 
 #: The warnings about common mistakes, by their names in the argument `ignore_warnings` of State.
@@ -100,19 +99,11 @@ class Messages:
             self.warn(text)
 
 
-@contextlib.contextmanager
-def announce_long_wait(action: str, *, rank: int) -> Iterator[None]:
+def announce_long_wait(action: str, *, rank: int) -> contextlib.AbstractContextManager[None]:
     """Show a message if the block waits long for the other ranks, which may be busy or may never take `action`."""
     text = f"rank {rank} is waiting for the other ranks to {action}. All ranks must do that together"
     messages = Messages(rank=0, client=Client())  # Any rank may be the one that waits.
-    timer = threading.Timer(LONG_WAIT_SECONDS, messages.warn_once_per_run, args=(text,), kwargs={"topic": action})
-    timer.daemon = True
-    timer.start()
-    try:
-        yield
-    finally:
-        timer.cancel()
-        timer.join()
+    return calling_if_slow(lambda: messages.warn_once_per_run(text, topic=action), seconds=LONG_WAIT_SECONDS)
 
 
 def announce_wait_between_steps(rank: int) -> None:

@@ -17,3 +17,4 @@ def calling_if_slow(callback: Callable[[], object], *, seconds: float) -> Iterat
         yield
     finally:
         timer.cancel()
+        timer.join()  # Neither the thread nor a late message may outlive the block.
