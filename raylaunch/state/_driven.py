@@ -70,8 +70,8 @@ class DrivenState(State):
         super().__init__(entries, save_interval_seconds=interval, **options)
         self._contents.parameter_changes.restored_properties = restored_properties
         self._contents.before_capture = [] if before_capture is None else [before_capture]
-        self._loop.omission_check.is_enabled = False  # The integration saves the schedulers in its own entry.
-        self._loop.unused_check.cancel()  # The program has no loop to change.
+        self._loop.checks.omissions.is_enabled = False  # The integration saves the schedulers in its own entry.
+        self._loop.checks.unused_state.cancel()  # The program has no loop to change.
 
     def _create_contents(self, entries: Mapping[str, Any], **options: Any) -> StateContents:
         contents = StateContents(entries, is_driven=True, **options)
@@ -103,16 +103,17 @@ class DrivenState(State):
 
     def save_before_update(self) -> None:
         """Write a checkpoint in a step that the framework has abandoned before the optimizer's update."""
-        self._loop.save_before_update()
+        self._loop.saving.request("requested")
+        self._loop.saving.save_outside_loop(must_succeed=True)
 
     def expect_continuation(self) -> None:
         """Let the checkpoint of `close` expire. A chain of stopped jobs would otherwise keep one for each job."""
-        self._loop.expect_continuation()
+        self._loop.saving.expect_continuation()
 
     def free_snapshots(self) -> None:
         """Free the snapshots of a training run that the framework has stopped, if its last step has a checkpoint."""
-        self._loop.free_snapshots()
+        self._loop.saving.free_snapshots()
 
     def abort(self) -> None:
-        """Release the State's threads without saving."""
-        self._loop.abort()
+        """Release the State's resources without saving."""
+        self._loop.ending.abort()

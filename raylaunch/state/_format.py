@@ -224,7 +224,7 @@ class Structure(_Record):
     generators: dict[str, Any]
     #: The Unix time of the last checkpoint, or of the start of training if there is no checkpoint yet.
     saved_at: float
-    #: The `Position` of the training loop (see `_loop.py`).
+    #: The `Position` of the training loop (see `_loop/`).
     position: Any
     #: The hyperparameters with which the training began, and the initial dtype and shape of each buffer.
     settings: dict[str, Any]

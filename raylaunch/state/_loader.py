@@ -1,4 +1,4 @@
-"""The public class `Loader`. It delegates to `_loop.py`, which tracks the position and takes batches from `_data/`."""
+"""The public class `Loader`. It delegates to `_loop/`, which tracks the position and takes batches from `_data/`."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from torch.utils.data import DataLoader
 
 from raylaunch._internal.failures.errors import StateError
 from raylaunch._public import set_public_module
-from raylaunch.state._loop import TrainingLoop
+from raylaunch.state._loop.iteration import TrainingLoop
 from raylaunch.state._steps import Steps
 
 if TYPE_CHECKING:
-    from raylaunch.state._loop import Source
+    from raylaunch.state._loop.loaders import Source
 
 
 class Loader:
@@ -168,10 +168,10 @@ class Loader:
             StateError: Raised by the iterator if a batch is requested outside the loop, if the data set shrinks
                 during an epoch, or if the sampler's order isn't repeatable or differs between the ranks.
         """
-        self._loop.reraise_planned_exit()
+        self._loop.status.reraise_planned_exit()
         self._source.warn_about_repeated_samples()
         # Unlike a generator, this iterator remains usable after it has raised an exception.
-        return map(self._loop.next_batch, itertools.repeat(self._source))
+        return map(self._loop.loaders.next_batch, itertools.repeat(self._source))
 
 
 set_public_module("raylaunch.state", Loader)

@@ -552,7 +552,7 @@ class Saver:
             elif isinstance(job.exception(), CheckpointError):
                 self._wait_for_checkpoint(must_succeed=False)
 
-    def release_threads(self) -> None:
+    def unmap_snapshots(self) -> None:
         """Unmap the snapshots once the threads have finished with them. The agent continues to hold the snapshots."""
         self._snapshot_store = None
 

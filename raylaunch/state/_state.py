@@ -41,7 +41,8 @@ from raylaunch.state._entries.loaders import move_global_loaders
 from raylaunch.state._entries.objects import is_stateful
 from raylaunch.state._format import DataOrder
 from raylaunch.state._loader import Loader
-from raylaunch.state._loop import PEER_TIMEOUT, TrainingLoop
+from raylaunch.state._loop import PEER_TIMEOUT
+from raylaunch.state._loop.iteration import TrainingLoop
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages, announce_long_wait
 from raylaunch.state._pacing import SAVE_INTERVAL_SECONDS
 from raylaunch.state._peers import PeerGroup, require_descriptors
@@ -241,7 +242,7 @@ class State:
             messages=messages,
             run_link=run_link,
         )
-        self._loop.save_after_exception()
+        self._loop.saving.save_after_exception()
 
     @classmethod
     def peek(cls, path: str | os.PathLike[str] | None = None) -> SavedState | None:
@@ -356,7 +357,7 @@ class State:
                 if state.step > 0:
                     print(f"resuming after {state.step} steps")
         """
-        return self._loop.position.step
+        return self._loop.status.position.step
 
     @property
     def epoch(self) -> int:
@@ -369,7 +370,7 @@ class State:
                     loss = train_step(next(batches))
                     print(f"epoch {state.epoch}, step {step}: {loss}")
         """
-        return self._loop.position.epoch
+        return self._loop.status.position.epoch
 
     def __getitem__(self, name: str) -> Any:
         """Return the current value of an entry, which may be in `entries` or in `per_rank`.
@@ -416,7 +417,7 @@ class State:
         """
         check_name(name)
         entries = self._dict_for_entry(name)
-        if self._loop.is_setting_up and name not in self._contents.known_names:
+        if self._loop.status.is_setting_up and name not in self._contents.known_names:
             try:
                 self._contents.add(name, value)
             except StateError as error:
@@ -426,7 +427,7 @@ class State:
 
         # A module may be replaced, because a wrapper such as DDP keeps the restored parameters.
         replaces_object = is_stateful(value) and value is not entries.get(name) and not isinstance(value, nn.Module)
-        if self._loop.is_setting_up and replaces_object:
+        if self._loop.status.is_setting_up and replaces_object:
             raise StateError(
                 f"the entry {name!r} exists already, so the new {type(value).__name__} wouldn't be restored. Give the"
                 " State only the final object"
@@ -439,8 +440,8 @@ class State:
 
     def __enter__(self) -> State:  # noqa: PYI034 - Self needs Python 3.11
         """Return the State, which is closed at the end of the `with` block."""
-        self._loop.reraise_planned_exit()
-        self._loop.is_in_with_block = True
+        self._loop.status.reraise_planned_exit()
+        self._loop.ending.is_in_with_block = True
         return self
 
     def __exit__(
@@ -450,7 +451,7 @@ class State:
         if exc_type is None:
             self.close()
         else:
-            self._loop.abort()
+            self._loop.ending.abort()
 
     def loader(
         self,
@@ -537,7 +538,7 @@ class State:
         Raises:
             StateError: An argument is invalid or differs between the ranks, or the loop has already started.
         """
-        self._loop.reraise_planned_exit()
+        self._loop.status.reraise_planned_exit()
         if id_column is not None:
             try:
                 shard = ResumableShard(dataset, id_column=id_column)
@@ -583,7 +584,7 @@ class State:
                 dataset,
                 order=order,
                 seed=None if is_auto(seed) else integer("seed", seed, minimum=0),
-                number=len(self._loop.sources),
+                number=len(self._loop.loaders.sources),
                 sampler=sampler if batch_sampler is None else batch_sampler,
                 rank=rank,
                 world_size=world_size,
@@ -596,7 +597,7 @@ class State:
         except (TypeError, ValueError) as error:
             raise StateError(f"the DataLoader refuses the arguments of state.loader: {error}") from error
         source.entries = [*self._contents.entries.values(), *self._contents.per_rank.values()]
-        self._loop.attach(source)
+        self._loop.loaders.attach(source)
         return Loader(source, self._loop, is_pipeline=self._contents.stages.first_rank is not None)
 
     def _check_global_batch_size(self, value: Any, *, world_size: int) -> int:
@@ -614,7 +615,7 @@ class State:
 
     def _count_batches_per_step(self, global_batch_size: int, micro_batch_size: Any, *, world_size: int) -> int:
         """Return the smallest number of batches that respects the limit, and that keeps pace with the first loader."""
-        count = self._loop.sources[0].batches_per_step if self._loop.sources else 1
+        count = self._loop.loaders.sources[0].batches_per_step if self._loop.loaders.sources else 1
         if micro_batch_size is None:
             return count
         samples_per_pass = world_size * integer("micro_batch_size", micro_batch_size, minimum=1)
@@ -645,7 +646,7 @@ class State:
             peers=self._peers,
             messages=self._messages,
         )
-        self._loop.attach(source)
+        self._loop.loaders.attach(source)
         self._contents.before_capture.append(lambda _peers: source.store_ids())
         return Loader(source, self._loop, is_pipeline=False)
 
@@ -744,7 +745,7 @@ class State:
         """
         if keep not in (True, False) or wait not in (True, False):
             raise StateError(f"save(keep={keep!r}, wait={wait!r}): pass True or False. For a number, use State(keep=)")
-        self._loop.save(peer_timeout(timeout), kind="permanent" if keep else "requested", wait=bool(wait))
+        self._loop.ending.save(peer_timeout(timeout), kind="permanent" if keep else "requested", wait=bool(wait))
 
     def pause(self, timeout: float | None = PEER_TIMEOUT) -> None:
         """Write a checkpoint and exit, so that the next run continues. All ranks must call this at the same step.
@@ -774,7 +775,7 @@ class State:
             StateError: The State has no path or is closed, an exception has ended the loop, the program has left
                 the loop over the loader, or another rank hasn't called this method.
         """
-        self._loop.pause(peer_timeout(timeout))
+        self._loop.ending.pause(peer_timeout(timeout))
 
     def close(self, timeout: float | None = PEER_TIMEOUT) -> None:
         """Write the final checkpoint, mark the loop as complete, and release the State's threads and process groups.
@@ -803,7 +804,7 @@ class State:
             StateError: The other ranks haven't exited the loop at the same step, or the process group was destroyed
                 before the state could be saved. Or an entry can't be saved.
         """
-        self._loop.close(peer_timeout(timeout))
+        self._loop.ending.close(peer_timeout(timeout))
 
     def _create_contents(self, entries: Mapping[str, Any], **options: Any) -> StateContents:
         """Create the contents. `DrivenState` overrides this method to adjust them before anything is loaded."""
@@ -838,7 +839,7 @@ class State:
 
     def _dict_for_entry(self, name: str) -> dict[str, Any]:
         """Return the dict in which the entry `name` belongs: `per_rank` if it is there, and otherwise `entries`."""
-        self._loop.reraise_planned_exit()
+        self._loop.status.reraise_planned_exit()
         return self._contents.per_rank if name in self._contents.per_rank else self._contents.entries
 
 

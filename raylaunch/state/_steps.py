@@ -21,7 +21,8 @@ from raylaunch._internal.failures.errors import StateError
 from raylaunch._public import set_public_module
 
 if TYPE_CHECKING:
-    from raylaunch.state._loop import Source, TrainingLoop
+    from raylaunch.state._loop.iteration import TrainingLoop
+    from raylaunch.state._loop.loaders import Source
 
 #: A training is refused if this many steps at its start have no tokens.
 _EMPTY_STEPS_LIMIT = 100
@@ -70,8 +71,9 @@ class Steps:
 
         As with `Loader.endless`, the last step of an epoch is filled from the next epoch.
         """
-        self._loop.reraise_planned_exit()
-        return map(self._take_step, itertools.repeat(map(self._loop.next_batch, itertools.repeat(self._source))))
+        self._loop.status.reraise_planned_exit()
+        batches = map(self._loop.loaders.next_batch, itertools.repeat(self._source))
+        return map(self._take_step, itertools.repeat(batches))
 
     def _take_step(self, stream: Iterator[Any]) -> _Batches:
         batches = []
@@ -99,7 +101,7 @@ class Steps:
         """Count a step without tokens. If there are only such steps, the run would succeed with an untrained model."""
         self._empty_steps += 1
         limit = min(self._source.steps_per_epoch() or _EMPTY_STEPS_LIMIT, _EMPTY_STEPS_LIMIT)
-        if self._empty_steps == limit and self._loop.position.step < limit:
+        if self._empty_steps == limit and self._loop.status.position.step < limit:
             self._loop.messages.refuse_mistake(
                 "gradients",
                 f"count has returned 0 for all batches of the first {limit} steps, so nothing was trained. Check that"
@@ -158,10 +160,10 @@ class _Batches:
             # The last pair completes the step, because `zip` doesn't ask its second iterator for a further item.
             self._has_yielded_all |= is_last
             if self._has_yielded_all:
-                loop.unfinished_batches.discard(self)
+                loop.checks.unfinished_batches.discard(self)
             else:
-                loop.unfinished_batches.add(self)
-            update_count = loop.omission_check.update_count
+                loop.checks.unfinished_batches.add(self)
+            update_count = loop.checks.omissions.update_count
             with contextlib.ExitStack() as contexts:
                 for model in self._models:
                     context = contexts.enter_context(_no_sync_contexts.setdefault(model, contextlib.ExitStack()))
@@ -169,7 +171,7 @@ class _Batches:
                     if not is_last:
                         context.enter_context(model.no_sync())
                 yield pair
-            if loop.omission_check.update_count > update_count:
+            if loop.checks.omissions.update_count > update_count:
                 loop.messages.refuse_mistake(
                     "gradients",
                     "an optimizer has stepped inside the loop over a step's batches, so its batch size depends on the"

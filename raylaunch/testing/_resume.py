@@ -28,12 +28,13 @@ from raylaunch._internal.options.checks import check_integer, integer_from, or_a
 from raylaunch._public import set_public_module
 from raylaunch._user_paths import local_path
 from raylaunch.integrations import _calls
-from raylaunch.state import _state as state_module
 from raylaunch.state import _tree
 from raylaunch.state._arguments import check_arguments
 from raylaunch.state._entries.capture import is_array
 from raylaunch.state._entries.restore import is_comparable, is_same
-from raylaunch.state._loop import TrainingLoop
+from raylaunch.state._loop import iteration
+from raylaunch.state._loop.ending import Ending
+from raylaunch.state._loop.saving import Saving
 from raylaunch.state._state import State
 
 #: Tensors with up to this many elements are recorded in full. A larger tensor is split into about this many blocks,
@@ -262,40 +263,43 @@ def _train_and_record(
     state_indices = itertools.count()
     records: dict[StepBoundary, dict[str, Any]] = {}
 
-    class RecordingLoop(TrainingLoop):
-        """The loop of each State in this rank. The loop records the entries at each boundary, and never pauses."""
+    class UnpausedEnding(Ending):
+        def pause(self, timeout: float) -> None:  # noqa: ARG002
+            """Continue training, because the check compares whole runs."""
+            self._status.require_open()
+
+    class RecordingSaving(Saving):
+        """Records the entries of each State in this rank at each boundary."""
 
         def __init__(self, *args: Any, **kwargs: Any) -> None:
             super().__init__(*args, **kwargs)
             self._state_index = next(state_indices)
             self._messages.closed_topics |= {"path", "save"}  # The check has removed the path on purpose.
 
-        def pause(self, timeout: float) -> None:  # noqa: ARG002
-            """Continue training, because the check compares whole runs."""
-            self._require_open()
-
-        def _handle_boundary(self) -> None:
-            super()._handle_boundary()
+        def handle_boundary(self) -> None:
+            super().handle_boundary()
             self._record_or_die()
 
-        def _complete(self) -> None:
-            super()._complete()
+        def complete(self) -> None:
+            super().complete()
             self._record_or_die()
 
         def _record_or_die(self) -> None:
-            if is_victim and self.position.step == kill_at:
+            if is_victim and self._status.position.step == kill_at:
                 # Let this step's snapshot finish, so that the run resumes from exactly this step.
                 self._saver.wait_briefly()
                 os.kill(os.getpid(), signal.SIGKILL)
-            is_complete = self.position.completed_total is not None
-            boundary = StepBoundary(state_index=self._state_index, step=self.position.step, is_complete=is_complete)
+            is_complete = self._status.position.completed_total is not None
+            boundary = StepBoundary(
+                state_index=self._state_index, step=self._status.position.step, is_complete=is_complete
+            )
             records[boundary] = {
                 key: _summarize(value)
                 for key, value in self._contents.values().items()
                 if not _tree.belongs_to(key, _FRAMEWORK_KEYS)
             }
 
-    setattr(state_module, "TrainingLoop", RecordingLoop)  # noqa: B010 - mypy forbids an assignment to a class's name
+    vars(iteration).update(Ending=UnpausedEnding, Saving=RecordingSaving)
     _calls.scratch_directory = scratch_directory
     _protect_saved_files(older_than=started_at)
     try:

@@ -1,4 +1,4 @@
-"""Selects and loads the batches of `State.loader`. The training loop in `_loop.py` requests them.
+"""Selects and loads the batches of `State.loader`. The training loop in `_loop/` requests them.
 
 A position in the data consists of an epoch and the number of samples consumed in that epoch. The order of the samples
 depends only on the seed and the epoch, and each rank takes a slice of each global batch. A position is therefore valid

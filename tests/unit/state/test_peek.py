@@ -23,7 +23,7 @@ def count(path, total: int, *, stop_at: int | None = None, **options) -> list[in
         for step in state.steps(total):
             if step == stop_at:
                 state._loop._saver.wait_briefly()
-                state._loop.abort()
+                state._loop.ending.abort()
                 return made
             state["sum"] += step
             made.append(step)

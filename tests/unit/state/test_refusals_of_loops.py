@@ -94,7 +94,7 @@ def test_a_restart_may_skip_the_finished_loop_and_go_on_updating(tmp_path, monke
         return weight.item()
 
     assert run() == -32
-    monkeypatch.setattr("raylaunch.state._loop.is_restart", lambda: True)
+    monkeypatch.setattr("raylaunch.state._loop.checks.is_restart", lambda: True)
     assert run() == -32
 
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import raylaunch
-from raylaunch.state import _loop
+from raylaunch.state._loop import checks
 
 
 def train(path, *, total=3, lr=0.1):
@@ -32,7 +32,7 @@ def test_only_a_long_training_without_a_path_warns_and_only_once(tmp_path, caplo
     train(None)
     assert not caplog.records
 
-    monkeypatch.setattr(_loop, "PATH_WARNING_SECONDS", 0.0)
+    monkeypatch.setattr(checks, "PATH_WARNING_SECONDS", 0.0)
     train(tmp_path)
     assert not caplog.records
 

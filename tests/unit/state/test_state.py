@@ -205,7 +205,7 @@ def test_memory_and_descriptors_stay_flat(cluster):
     def counts(total):
         state, open_files = raylaunch.State({"weight": torch.zeros(100)}, overhead="every_step"), []
         for _ in state.steps(total):
-            state._loop._saver.save_now(state.step, state._loop.position, must_succeed=True)
+            state._loop._saver.save_now(state.step, state._loop.status.position, must_succeed=True)
             open_files.append(len(os.listdir("/proc/self/fd")))
             if len(open_files) == 100:
                 early = psutil.Process().memory_info().rss

@@ -1,0 +1,125 @@
+"""Notices and records mistakes in the program's steps. `Saving.refuse_mistakes` raises the error on all ranks."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from raylaunch._client import Client
+from raylaunch._internal.private_apis import torch_private
+from raylaunch.state._entries.contents import StateContents
+from raylaunch.state._entries.omissions import OmissionCheck
+from raylaunch.state._format import NO_LOOP
+from raylaunch.state._loop.status import LoopStatus
+from raylaunch.state._messages import Messages
+from raylaunch.state._run_link import is_first_generation, is_restart
+from raylaunch.state._unused import UnusedStateCheck, cancel_all_checks
+
+if TYPE_CHECKING:
+    from torch.utils.hooks import RemovableHandle
+
+#: A loop without a path warns after this time, in seconds. A shorter training has too little to lose.
+PATH_WARNING_SECONDS = 60.0
+ONLY_IN_MEMORY_MESSAGE = (
+    "the state is kept only in memory. It is lost when the run ends, or when a drain or a failure removes all nodes"
+    " that hold some part of it"
+)
+
+
+class StepChecks:
+    """Watches the optimizers, the batches and the shards of one rank. No check communicates with other ranks."""
+
+    def __init__(self, status: LoopStatus, *, contents: StateContents, messages: Messages, rank: int) -> None:
+        self._status = status
+        self._contents = contents
+        self._messages = messages
+        self.omissions = OmissionCheck(
+            [contents.entries, contents.per_rank],
+            messages=messages,
+            finds_schedulers=rank == 0 and is_first_generation(),
+        )
+        self.unused_state = UnusedStateCheck(contents, messages=messages)
+        if status.position.loop != NO_LOOP and is_restart():  # The program has used the loop, and may now skip it.
+            cancel_all_checks()
+        #: The `batches` of `Steps` that the program has begun to iterate, but whose last batch it hasn't taken.
+        self.unfinished_batches: set[object] = set()
+        self._optimizer_hook: RemovableHandle | None = None
+        #: The monotonic time at which the warning about a missing path is due, or None if no such warning is pending.
+        self._path_warning_at: float | None = None
+
+    def begin(self, *, has_storage: bool) -> None:
+        # The global hook must not keep this object alive.
+        hook = torch_private.hidden_from_dynamo(self.omissions.after_optimizer_step)
+        self._optimizer_hook = register_optimizer_step_post_hook(hook)
+        if not has_storage:
+            self._path_warning_at = time.monotonic() + PATH_WARNING_SECONDS
+
+    def close(self) -> None:
+        """Remove the loop's hooks."""
+        if self._optimizer_hook is not None:
+            self._optimizer_hook.remove()
+        self.omissions.close()
+
+    def refuse_update_inside_step(self) -> None:
+        """Check a micro-batch that isn't the last one of its step."""
+        if self.omissions.has_updated_entries:
+            self._messages.refuse_mistake(
+                "gradients",
+                "an optimizer has stepped in the middle of a global batch, so its batch size depends on the world"
+                " size. Accumulate the gradients, and step only if (index + 1) % loader.batches_per_step == 0",
+                harmless_if="that optimizer should step for each micro-batch",
+            )
+
+    def finish_step(self) -> None:
+        """Check the current step, before it is counted."""
+        if self.unfinished_batches:
+            self.unfinished_batches.clear()
+            self._messages.refuse_mistake(
+                "gradients",
+                "the loop over a step's batches has ended early, so the step's samples depend on the world size. Move"
+                " the break below that loop. If you zip the batches of two loaders, create the one with more first",
+                harmless_if="a step may omit some of its batches",
+            )
+        if not self.omissions.has_updated_entries:
+            parameters = self._contents.warn_about_pending_gradients()
+            if not (is_restart() or self._contents.is_driven):
+                self.omissions.watch_gradient(parameters)
+        self.omissions.finish_step()
+
+        step = self._status.position.step
+        if step == self._status.resumed_step > 0:  # The program may have asked for its shard during this step.
+            self._warn_about_plain_shards()
+        if step == 0 and not (is_restart() or self._contents.is_driven):
+            self._refuse_half_read_shards()
+        if self._path_warning_at is not None and time.monotonic() >= self._path_warning_at:
+            self._warn_about_missing_path()
+
+    def _warn_about_missing_path(self) -> None:
+        self._path_warning_at = None
+        consequence = ONLY_IN_MEMORY_MESSAGE if Client().memory else "nothing is saved"
+        self._messages.warn_once_per_run(
+            f"without a path, {consequence}. To write checkpoints, pass path", topic="path"
+        )
+
+    def _refuse_half_read_shards(self) -> None:
+        """Refuse a plain shard whose loop continues in the next step. A validation ends its loop within the step."""
+        for name in Client().half_read_shards():
+            self._messages.refuse_mistake(
+                "plain_shard",
+                f"the steps read the dataset {name!r} without state.loader, so each resume would begin its epoch again,"
+                " repeating some rows and missing others. Use state.loader(shard, global_batch_size, id_column=...)",
+                harmless_if="rows may repeat after a resume",
+            )
+
+    def _warn_about_plain_shards(self) -> None:
+        advice = (
+            "" if self._contents.is_driven else " To train each row once, use state.loader(shard, ..., id_column=...)."
+        )
+        for name in Client().plain_shards():
+            self._messages.warn_once_per_run(
+                f"the dataset {name!r} begins again, although the training resumes.{advice} A validation set needs no"
+                " change",
+                topic=f"shard {name}",
+            )

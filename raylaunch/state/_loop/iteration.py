@@ -1,0 +1,284 @@
+"""Yields the steps, the epochs and the first loader's batches, and calls the other parts of the loop between them."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Generator, Iterator
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from raylaunch._client import STEPS_LIMIT, CostMeter, can_resize, world_sizes
+from raylaunch._context import Context
+from raylaunch._internal.failures.errors import StateError
+from raylaunch.state._entries.contents import StateContents
+from raylaunch.state._format import NO_LOOP, Position, Structure
+from raylaunch.state._loop.checks import StepChecks
+from raylaunch.state._loop.counter import StepCounter
+from raylaunch.state._loop.ending import Ending
+from raylaunch.state._loop.loaders import Loaders
+from raylaunch.state._loop.replay import Replay
+from raylaunch.state._loop.saving import Saving
+from raylaunch.state._loop.status import EpochSection, LoopPhase, LoopStatus
+from raylaunch.state._loop.unwinding import is_in_comprehension, is_unwinding
+from raylaunch.state._messages import FRESH_START_ADVICE, Messages, announce_long_wait, announce_wait_between_steps
+from raylaunch.state._peers import GROUP_TIMEOUT, PeerGroup
+from raylaunch.state._run_link import RunLink, is_restart
+from raylaunch.state._saver import Saver
+from raylaunch.state._unused import cancel_all_checks
+
+if TYPE_CHECKING:
+    from raylaunch.state._loop.loaders import Source
+
+
+class _SizedIterator:
+    """The iterator of a loop, with the length from which a progress bar takes its total."""
+
+    def __init__(self, numbers: Generator[int], *, length: int, status: LoopStatus) -> None:
+        self._numbers = numbers
+        self._length = length
+        self._status = status
+        self.close = numbers.close
+
+    def __iter__(self) -> Iterator[int]:
+        # This generator ends with the `for` statement, even if a variable or a progress bar keeps the loop's alive.
+        has_begun_in_comprehension = is_in_comprehension()
+        try:
+            for number in self._numbers:  # noqa: UP028 - `yield from` would close the loop's generator too
+                yield number
+        except GeneratorExit:
+            if not self._status.is_finalizing():
+                has_outlived_comprehension = has_begun_in_comprehension and not is_in_comprehension()
+                self._status.is_left_by_exception = is_unwinding() or (None if has_outlived_comprehension else False)
+            raise
+
+    def __next__(self) -> int:
+        return next(self._numbers)
+
+    def __len__(self) -> int:
+        return min(self._length, sys.maxsize)
+
+
+class TrainingLoop:
+    """Implements the loop of one State. The docstrings of `State` and `Loader` describe the public behavior."""
+
+    def __init__(
+        self,
+        saved: Structure | None,
+        *,
+        first_step: int,
+        contents: StateContents,
+        saver: Saver,
+        peers: PeerGroup,
+        context: Context,
+        meter: CostMeter,
+        messages: Messages,
+        run_link: RunLink,
+    ) -> None:
+        self.peers = peers
+        self.messages = messages
+        self._contents = contents
+        self._saver = saver
+        self._meter = meter
+        self._run_link = run_link
+
+        self.status = LoopStatus(Position(step=first_step) if saved is None else saved.position)
+        self._replay = Replay(
+            self.status, saved, contents=contents, peers=peers, local_world_size=context.local_world_size
+        )
+        self.loaders = Loaders(self.status, peers=peers)
+        self.checks = StepChecks(self.status, contents=contents, messages=messages, rank=peers.rank)
+        self._counter = StepCounter(
+            self.status, loaders=self.loaders, checks=self.checks, contents=contents, meter=meter
+        )
+        self.saving = Saving(
+            self.status,
+            replay=self._replay,
+            contents=contents,
+            saver=saver,
+            peers=peers,
+            context=context,
+            meter=meter,
+            messages=messages,
+            run_link=run_link,
+        )
+        self.ending = Ending(
+            self.status,
+            saving=self.saving,
+            counter=self._counter,
+            checks=self.checks,
+            loaders=self.loaders,
+            replay=self._replay,
+            saver=saver,
+            peers=peers,
+            messages=messages,
+            is_driven=contents.is_driven,
+            largest_world_size=max(0 if saved is None else saved.world_size, world_sizes()[-1]),
+        )
+
+    def start(self, kind: str, total: int) -> Iterator[int]:
+        """Return the iterator of `State.steps` or `State.epochs`."""
+        self.status.require_open()
+        if self.status.kind != NO_LOOP:
+            raise StateError(
+                f"this State already has a loop over state.{self.status.kind}, and a resume couldn't tell two loops"
+                " apart. Use one loop and choose the phase by its number, or state.epochs with state.loader, or another"
+                " State"
+            )
+        if self.status.position.loop not in (NO_LOOP, kind):
+            raise StateError(
+                f"the saved training run used state.{self.status.position.loop}, and not state.{kind}."
+                f" {FRESH_START_ADVICE}"
+            )
+        uses_first_step = self.status.position.step > 0 and self.status.position.loop == NO_LOOP
+        if kind == "epochs" and uses_first_step:
+            raise StateError("first_step doesn't determine an epoch. Use it with state.steps")
+
+        cancel_all_checks()
+        self.status.kind = kind
+        self.status.total = total
+        length = 0 if self.status.position.completed_total == total else max(0, total - self.status.count)
+        return _SizedIterator(self._run(), length=length, status=self.status)
+
+    def start_open_ended(self, expected_total: int | None) -> Iterator[int]:
+        """Return the iterator of `DrivenState.steps_until_closed`."""
+        self.status.position = replace(self.status.position, completed_total=None)
+        self.status.planned_steps = expected_total
+        return self.start("steps", STEPS_LIMIT)
+
+    def _run(self) -> Generator[int]:
+        """Yield the remaining step or epoch numbers, and record how the loop ends."""
+        status = self.status
+        self._begin()
+        try:
+            if status.position.completed_total == status.total or status.count > status.total:
+                self._explain_skipped_loop()
+            else:
+                status.position = replace(status.position, completed_total=None, has_unseen_exit=False)
+                yield from self._steps() if status.kind == "steps" else self._epochs()
+                # A rank with a larger total is still training, and its collectives wouldn't match the final save.
+                # A different step is no error here, because the neighbor may have left the loop with an exception.
+                with announce_long_wait("finish the loop", rank=self.peers.rank):
+                    self.peers.exchange_step(status.position.step, GROUP_TIMEOUT)
+            self.saving.complete()
+        except GeneratorExit:
+            self.ending.handle_early_exit()
+            raise
+        except BaseException:
+            status.phase = LoopPhase.FAILED
+            raise
+        finally:
+            self.checks.close()
+            self.peers.on_long_wait = None
+
+    def _begin(self) -> None:
+        status = self.status
+        status.require_open()
+        self.loaders.begin()
+        steps = status.total
+        if status.kind == "epochs":
+            steps *= self.loaders.steps_per_epoch() or STEPS_LIMIT
+        if steps < STEPS_LIMIT:
+            status.planned_steps = steps
+
+        self._contents.finish_set_up()
+        if can_resize():
+            self._contents.reject_training_in_per_rank()  # The constructor hasn't seen the late entries.
+        self.saving.save_after_exception()
+        self.saving.refuse_mistakes()
+
+        self._run_link.begin_loop(has_resumed=status.position.loop != NO_LOOP)
+        # Restore the generators here instead of in the constructor of `State`, because the program may draw random
+        # numbers between creating the State and starting the loop.
+        self._replay.restore_generators()
+        status.position = replace(status.position, loop=status.kind)
+        status.phase = LoopPhase.RUNNING
+        status.outer_exception = sys.exc_info()[1]
+        if not self._contents.is_driven:  # A framework gives all ranks the same number of steps.
+            self.peers.on_long_wait = functools.partial(announce_wait_between_steps, self.peers.rank)
+        self.checks.begin(has_storage=self._saver.has_storage)
+        self._meter.begin(status.position.step, status.planned_steps, has_storage=self._saver.has_storage)
+
+    def _explain_skipped_loop(self) -> None:
+        """Warn that the training is complete, or refuse if an exception may have ended the saved loop."""
+        status = self.status
+        larger_total = f"pass a larger total than {max(status.count, status.total)} to state.{status.kind}"
+        if status.position.has_unseen_exit and not is_restart():
+            self.messages.refuse_mistake(
+                "break",
+                f"the saved loop was left after {status.count} {status.kind}, and State couldn't see whether by a break"
+                " or by an exception, because a variable or a comprehension held its iterator. To continue the"
+                f" training, {larger_total}",
+                harmless_if="the training is complete and the loop should be skipped",
+            )
+            self.saving.refuse_mistakes()
+        path_advice = ". To begin a new training run, choose another path" if self._saver.has_storage else ""
+        self.messages.warn(
+            f"the training is already complete, after {status.count} {status.kind}, so the loop is skipped"
+            f"{path_advice}. To train longer, {larger_total}"
+        )
+
+    def _steps(self) -> Iterator[int]:
+        while self.status.position.step < self.status.total:
+            self.saving.handle_boundary()
+            yield self.status.position.step
+            self._counter.finish_step()
+
+    def _epochs(self) -> Iterator[int]:
+        status = self.status
+        while status.position.epoch < status.total:
+            self.saving.handle_boundary()
+            self._replay.begin_prologue()
+            status.epoch_section = EpochSection.PROLOGUE
+            self.loaders.sources[0].announce_epoch(status.position.epoch)
+            yield status.position.epoch
+
+            if status.epoch_section is EpochSection.PROLOGUE:
+                raise StateError(
+                    f"epoch {status.position.epoch} hasn't iterated the State's loader, so its steps weren't counted."
+                    " Write `for index, batch in loader`, or use state.steps with other sources of data"
+                )
+            self.saving.reject_pause_with_skipped_batches()
+            self._counter.count_or_discard_interrupted_step()
+            self.loaders.finish_epoch()
+
+    def epoch_batches(self, source: Source) -> Generator[tuple[int, Any]]:
+        """Return a loader's remaining batches of the current epoch, each with its index."""
+        self.status.require_open()
+        if self.status.kind != "epochs" or self.status.phase is not LoopPhase.RUNNING:
+            raise StateError(
+                "the loader can only be iterated inside of a loop over state.epochs. With state.steps, take the batches"
+                " from loader.endless(). Use a plain DataLoader for other purposes"
+            )
+        if source is not self.loaders.sources[0]:
+            return self.loaders.further_batches(source)
+        if self.status.epoch_section is not EpochSection.PROLOGUE:
+            raise StateError("the loader can only be iterated once in an epoch. Evaluate with a plain DataLoader")
+        self.status.epoch_section = EpochSection.BATCHES
+        return self._epoch_batches(source)
+
+    def _epoch_batches(self, source: Source) -> Generator[tuple[int, Any]]:
+        status = self.status
+        self._replay.end_prologue(self.messages)
+        epoch = status.position.epoch
+
+        for count, index in enumerate(source.batch_indices(epoch)):
+            starts_step = index % source.batches_per_step == 0
+            if starts_step and count > 0:
+                self.saving.handle_boundary()
+            batch = source.take_batch()
+            # The optimizer must step after the last batch of a step.
+            self.checks.omissions.optimizer_has_stepped = False
+            self.checks.omissions.has_updated_entries = False
+            try:
+                yield index, batch
+            except GeneratorExit:
+                if not status.is_finalizing() and status.phase is LoopPhase.RUNNING and status.position.epoch == epoch:
+                    self._counter.count_or_discard_interrupted_step()
+                raise
+            ends_step = (index + 1) % source.batches_per_step == 0
+            if ends_step:
+                self._counter.finish_step()
+            else:
+                self.checks.refuse_update_inside_step()
+        status.epoch_section = EpochSection.EPILOGUE

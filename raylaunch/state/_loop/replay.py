@@ -1,0 +1,79 @@
+"""Gives a resumed loop the random numbers of the first attempt, and makes a replayed prologue take effect only once."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from raylaunch.state._entries.contents import StateContents
+from raylaunch.state._entries.generators import (
+    derive_seed,
+    get_generator_states,
+    reseed_generators,
+    set_generator_states,
+)
+from raylaunch.state._entries.replay import EntryBackup, get_entry_generators, set_entry_generators
+from raylaunch.state._format import NO_LOOP, Structure
+from raylaunch.state._loop.status import LoopStatus
+from raylaunch.state._messages import Messages
+from raylaunch.state._peers import PeerGroup
+
+
+class Replay:
+    """Restores the generators of `saved`, which is the state that was loaded, if any."""
+
+    def __init__(
+        self,
+        status: LoopStatus,
+        saved: Structure | None,
+        *,
+        contents: StateContents,
+        peers: PeerGroup,
+        local_world_size: int,
+    ) -> None:
+        self._status = status
+        self._contents = contents
+        self._peers = peers
+        self._local_world_size = local_world_size
+        self._saved_generators = saved.generators if saved is not None and saved.position.loop != NO_LOOP else None
+        self._is_resized = saved is not None and saved.world_size != peers.size
+        if self._is_resized:
+            status.position = replace(status.position, epoch_generators=None)
+        #: While an epoch's prologue is replayed, this holds the global generators and the entries from before that.
+        self._before_replay: tuple[dict[str, Any], EntryBackup] | None = None
+
+    def restore_generators(self) -> None:
+        if self._saved_generators is None:
+            return
+        if self._is_resized:
+            reseed_generators(derive_seed(self._saved_generators["torch"], self._status.position.step))
+        else:
+            set_generator_states(self._saved_generators)
+
+    def begin_prologue(self) -> None:
+        """Record the generators of a new epoch. After a resume in the middle of an epoch, return to that record."""
+        contents = self._contents
+        position = self._status.position
+        if not position.samples:
+            self._status.position = replace(
+                position,
+                epoch_generators=get_generator_states(),
+                epoch_entry_generators=get_entry_generators(contents.entries | contents.per_rank),
+            )
+            return
+
+        backup = EntryBackup(contents, peers=self._peers, local_world_size=self._local_world_size)
+        self._before_replay = (get_generator_states(), backup)
+        if position.epoch_generators is not None:
+            set_generator_states(position.epoch_generators)
+        restored_entries = contents.entries if self._is_resized else contents.entries | contents.per_rank
+        set_entry_generators(restored_entries, position.epoch_entry_generators or {})
+
+    def end_prologue(self, messages: Messages) -> None:
+        """If a prologue was replayed, undo its effect on the global generators and on the entries."""
+        if self._before_replay is None:
+            return
+        generators, backup = self._before_replay
+        self._before_replay = None
+        backup.undo_changes(messages)
+        set_generator_states(generators)
