@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from typing import TYPE_CHECKING
 
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from raylaunch._client import Client
+from raylaunch._deadlines import Deadline
 from raylaunch._internal.private_apis import torch_private
 from raylaunch.state._entries.contents import StateContents
 from raylaunch.state._entries.omissions import OmissionCheck
@@ -46,15 +46,15 @@ class StepChecks:
         #: The `batches` of `Steps` that the program has begun to iterate, but whose last batch it hasn't taken.
         self.unfinished_batches: set[object] = set()
         self._optimizer_hook: RemovableHandle | None = None
-        #: The monotonic time at which the warning about a missing path is due, or None if no such warning is pending.
-        self._path_warning_at: float | None = None
+        #: When the warning about a missing path is due, or None if no such warning is pending.
+        self._path_warning_at: Deadline | None = None
 
     def begin(self, *, has_storage: bool) -> None:
         # The global hook must not keep this object alive.
         hook = torch_private.hidden_from_dynamo(self.omissions.after_optimizer_step)
         self._optimizer_hook = register_optimizer_step_post_hook(hook)
         if not has_storage:
-            self._path_warning_at = time.monotonic() + PATH_WARNING_SECONDS
+            self._path_warning_at = Deadline(PATH_WARNING_SECONDS)
 
     def close(self) -> None:
         """Remove the loop's hooks."""
@@ -93,7 +93,7 @@ class StepChecks:
             self._warn_about_plain_shards()
         if step == 0 and not (is_restart() or self._contents.is_driven):
             self._refuse_half_read_shards()
-        if self._path_warning_at is not None and time.monotonic() >= self._path_warning_at:
+        if self._path_warning_at is not None and self._path_warning_at.has_passed:
             self._warn_about_missing_path()
 
     def _warn_about_missing_path(self) -> None:
