@@ -17,6 +17,7 @@ from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import check_boolean, integer_from, must, one_of, option, optional
 from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.options.shared_options import BACKENDS, check_max_restarts
+from raylaunch._internal.options.timeouts import check_seconds
 from raylaunch._internal.text import spelling_hint
 from raylaunch._internal.torchrun import values
 from raylaunch._internal.torchrun.rendezvous_options import check_backend, parse_conf, parse_timeouts
@@ -61,9 +62,7 @@ RUN_OPTION_HINTS = {name: f"pass it as run_options={{{name!r}: ...}}" for name i
 
 
 def _check_seconds(name: str, value: Any) -> None:
-    if not isinstance(value, (int, float)) or isinstance(value, bool):
-        raise ConfigError(f"{name}={value!r}: must be a number of seconds")
-    values.parse_seconds(name, str(value))
+    check_seconds(f"{name}={value!r}", value)
 
 
 def _check_run_options(name: str, options: Any) -> None:
@@ -121,7 +120,7 @@ def check_params(params: Params) -> None:
     for parameter in fields(params):
         if "check" in parameter.metadata:
             parameter.metadata["check"](parameter.name, getattr(params, parameter.name))
-    check_backend(params.rdzv_backend)
+    check_backend(f"rdzv_backend={params.rdzv_backend!r}", params.rdzv_backend)
 
     # The parsers check the remaining parameters.
     parse_devices(params.devices)
@@ -148,12 +147,14 @@ def node_range(params: Params) -> tuple[int, int]:
 
 def parse_streams(params: Params, name: str) -> PerLocalRank:
     """Parse the parameter "redirects" or "tee", or raise `ConfigError` if its value is invalid."""
-    return values.parse_streams(name, str(getattr(params, name)))
+    text = str(getattr(params, name))
+    return values.parse_streams(f"{name}={text}", text)
 
 
 def rendezvous_timeouts(params: Params) -> dict[str, float]:
     """Return the timeouts in `rdzv_configs`, in seconds, or raise `ConfigError` if they are invalid."""
-    return parse_timeouts(parse_conf(params.rdzv_configs), "rdzv_configs ")
+    conf = parse_conf(f"rdzv_configs={params.rdzv_configs!r}", params.rdzv_configs)
+    return parse_timeouts(conf, "rdzv_configs")
 
 
 def describe_ignored_parameters(params: Params) -> list[str]:

@@ -25,11 +25,19 @@ from torch.numa.binding import NumaOptions
 from raylaunch._internal.core.protocol.rank_command import Logs
 from raylaunch._internal.core.system.own_ray import import_ray
 from raylaunch._internal.failures.endings import Failure
-from raylaunch._internal.failures.errors import ConfigError, PlacementTimeoutError, RunFailedError
-from raylaunch._internal.options.checks import check_boolean, or_auto, refuse_other_accelerators, require_linux
+from raylaunch._internal.failures.errors import PlacementTimeoutError, RunFailedError
+from raylaunch._internal.options.checks import (
+    check_boolean,
+    check_integer,
+    or_auto,
+    refuse_other_accelerators,
+    require_linux,
+)
 from raylaunch._internal.options.run_ids import random_id
 from raylaunch._internal.options.run_options import Options
-from raylaunch._internal.options.timeouts import DEFAULT_SAVE_SECONDS, Timeouts
+from raylaunch._internal.options.shared_options import check_num_workers
+from raylaunch._internal.options.spellings import Spellings, given
+from raylaunch._internal.options.timeouts import DEFAULT_SAVE_SECONDS, Timeouts, check_seconds
 from raylaunch._internal.torchrun.entry import Entrypoint, command_from_entrypoint, with_identity
 from raylaunch._internal.torchrun.event_records import ElasticEventRecorder
 from raylaunch._internal.torchrun.execution import launch
@@ -41,8 +49,16 @@ from raylaunch._internal.torchrun.failure import (
     write_error_file,
 )
 from raylaunch._internal.torchrun.logs_specs import apply_stream_settings, log_dir_of, logs_specs_warnings
-from raylaunch._internal.torchrun.plan import Plan, SizeRequest, parse_signals, provisional_options, shutdown_seconds
+from raylaunch._internal.torchrun.plan import (
+    Plan,
+    SizeRequest,
+    parse_signals,
+    provisional_options,
+    shutdown_seconds,
+    size_request,
+)
 from raylaunch._internal.torchrun.rendezvous_options import parse_timeouts, run_id_for
+from raylaunch._internal.torchrun.values import as_number
 from raylaunch._public import set_public_module
 
 if TYPE_CHECKING:
@@ -201,7 +217,7 @@ def launch_agent(
     config.run_id = run_id  # torch also writes a generated id back to the configuration.
 
     try:
-        with contextlib.ExitStack() as cleanup:
+        with plan.spellings.applied(), contextlib.ExitStack() as cleanup:
             if health_check_server is not None:
                 health_check_server.start()
                 cleanup.callback(health_check_server.stop)
@@ -244,7 +260,23 @@ def plan_from_config(config: torch_api.LaunchConfig, entrypoint: Entrypoint, arg
     Raises:
         ConfigError: The configuration or the entrypoint is invalid.
     """
-    size_request = _size_request(config)
+    with _spellings(config).applied():
+        return _plan(config, entrypoint, args)
+
+
+def _spellings(config: torch_api.LaunchConfig) -> Spellings:
+    """Return the fields of a configuration whose names differ from those of the options that they set."""
+    nodes = f"min_nodes={config.min_nodes!r}, max_nodes={config.max_nodes!r}"
+    per_node = f"nproc_per_node={config.nproc_per_node!r}"
+    timeouts = {
+        f"timeouts.{name}": f"{name}_timeout={_field_value(config, f'{name}_timeout')!r}"
+        for name in ("save", "shutdown", "unreachable")
+    }
+    return Spellings({"nnodes": nodes, "workers_per_node": per_node, "num_workers": f"{nodes}, {per_node}", **timeouts})
+
+
+def _plan(config: torch_api.LaunchConfig, entrypoint: Entrypoint, args: Sequence[Any]) -> Plan:
+    request = _size_request(config)
     bounds = (config.min_nodes, config.max_nodes)
     logs = _log_settings(config)
     assert config.logs_specs is not None, "LaunchConfig replaces None by a default"
@@ -262,7 +294,7 @@ def plan_from_config(config: torch_api.LaunchConfig, entrypoint: Entrypoint, arg
     forwarded_options = {name: _field_value(config, name) for name in _FORWARDED_FIELDS}
     options = provisional_options(
         bounds,
-        size_request,
+        request,
         timeouts=_timeouts(config),
         numa_binding=None if config.numa_options is None else config.numa_options.affinity_mode.value,
         log_dir=log_dir_of(config.logs_specs),
@@ -271,7 +303,7 @@ def plan_from_config(config: torch_api.LaunchConfig, entrypoint: Entrypoint, arg
 
     return Plan(
         bounds=bounds,
-        size_request=size_request,
+        size_request=request,
         options=options,
         command=command,
         logs=apply_stream_settings(config.logs_specs, logs),
@@ -280,6 +312,7 @@ def plan_from_config(config: torch_api.LaunchConfig, entrypoint: Entrypoint, arg
         signals=parse_signals(_field_value(config, "signals_to_handle")),
         event_log_handler=config.event_log_handler,
         notes=logs_specs_warnings(config.logs_specs, "logs_specs"),
+        spellings=_spellings(config),
     )
 
 
@@ -290,25 +323,17 @@ def _field_value(config: torch_api.LaunchConfig, name: str) -> Any:
 
 def _size_request(config: torch_api.LaunchConfig) -> SizeRequest:
     """Validate the numbers of nodes and workers in a configuration, and return the requested size."""
-    min_nodes = config.min_nodes
-    max_nodes = config.max_nodes
-    per_node = config.nproc_per_node
-    are_integers = all(isinstance(number, int) for number in (min_nodes, max_nodes, per_node))
-    is_valid = are_integers and 0 < min_nodes <= max_nodes and per_node > 0
-    if not is_valid:
-        raise ConfigError(
-            f"min_nodes={min_nodes!r}, max_nodes={max_nodes!r}, nproc_per_node={per_node!r}: must be whole numbers,"
-            " with 0 < min_nodes <= max_nodes and 0 < nproc_per_node"
-        )
-
-    resources = dict(_field_value(config, "resources_per_worker") or {})
+    min_nodes = check_integer("min_nodes", config.min_nodes, minimum=1)
+    max_nodes = check_integer("max_nodes", config.max_nodes, minimum=1)
+    check_num_workers("nnodes", (min_nodes, max_nodes))
     use_gpu = _field_value(config, "use_gpu")
     or_auto(check_boolean)("use_gpu", use_gpu)
-    if use_gpu is False and resources.get("GPU"):
-        raise ConfigError(f"resources_per_worker={resources!r}: can't reserve GPUs together with use_gpu=False")
-    if use_gpu == "auto":
-        use_gpu = resources["GPU"] > 0 if "GPU" in resources else None
-    return SizeRequest(per_node=per_node, use_gpu=use_gpu, resources=resources, min_nodes=min_nodes)
+    return size_request(
+        per_node=check_integer("nproc_per_node", config.nproc_per_node, minimum=1),
+        use_gpu=None if use_gpu == "auto" else use_gpu,
+        resources=_field_value(config, "resources_per_worker") or {},
+        min_nodes=min_nodes,
+    )
 
 
 def _log_settings(config: torch_api.LaunchConfig) -> Logs:
@@ -322,12 +347,14 @@ def _log_settings(config: torch_api.LaunchConfig) -> Logs:
 
 
 def _timeouts(config: torch_api.LaunchConfig) -> Timeouts:
+    if config.rdzv_timeout != -1:  # torch has copied this field into `rdzv_configs`, which the user hasn't written.
+        check_seconds(given("rdzv_timeout", config.rdzv_timeout), as_number(str(config.rdzv_timeout)))
     rdzv_configs = dict(item for item in config.rdzv_configs.items() if item != _DEFAULT_RDZV_TIMEOUT)
     return Timeouts(
         save=_field_value(config, "save_timeout"),
         shutdown=shutdown_seconds(_field_value(config, "shutdown_timeout"), os.environ),
         unreachable=_field_value(config, "unreachable_timeout"),
-        **parse_timeouts(rdzv_configs, "rdzv_configs "),
+        **parse_timeouts(rdzv_configs, "rdzv_configs"),
     )
 
 

@@ -13,6 +13,7 @@ from raylaunch._internal.core.protocol.rank_command import RankCommand
 from raylaunch._internal.core.system import host_names
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
+from raylaunch._internal.options.spellings import spelled
 
 #: The port of an endpoint that names only a host, as for torch's c10d rendezvous.
 DEFAULT_PORT = 29400
@@ -32,7 +33,8 @@ class Endpoint:
         """Parse HOST, HOST:PORT or [IPV6]:PORT, or raise `ConfigError`."""
         match = re.fullmatch(r"(?:\[([\w:.%]+)\]|([\w.-]+))(?::(\d{1,5}))?", text.strip(), re.ASCII)
         if match is None or int(match[3] or 0) > 65535:
-            raise ConfigError(f"--rdzv-endpoint={text}: must be HOST or HOST:PORT, with a port up to 65535")
+            argument = spelled("rdzv_endpoint", f"--rdzv-endpoint={text}")
+            raise ConfigError(f"{argument}: must be HOST or HOST:PORT, with a port up to 65535")
         return cls(host=match[1] or match[2], port=int(match[3] or DEFAULT_PORT))
 
     def __str__(self) -> str:

@@ -6,6 +6,7 @@ Begin with `run_options.py`:
     shared_options.py   the options that every process may see
     run_spec.py         the `RunSpec` that every process receives
     timeouts.py         `Timeouts`, and the limits that derive from them
+    spellings.py        names an option in a message as the user has written it
     user_functions.py   the checks of `train_fn` and the callbacks
     user_env.py         the variables that `env` and `copy_env` treat specially
     splits.py           the values of `datasets`

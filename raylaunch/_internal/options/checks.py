@@ -12,6 +12,7 @@ from dataclasses import field
 from typing import Any, ParamSpec, TypeVar
 
 from raylaunch._internal.failures.errors import ConfigError
+from raylaunch._internal.options.spellings import given, wording
 from raylaunch._internal.text import spelling_hint
 
 #: Ray's names for the training devices that it doesn't count as GPUs: Ascend, Gaudi, Google's TPUs and AWS Trainium.
@@ -82,7 +83,7 @@ def check_integer(
     if is_int(value) and int(value) >= minimum and (maximum is None or int(value) <= maximum):
         return int(value)
     bounds = f"at least {minimum}" if maximum is None else f"from {minimum} to {maximum}"
-    raise error_type(f"{name}={value!r}: must be a whole number, {bounds}")
+    raise error_type(f"{given(name, value)}: must be a whole number, {bounds}")
 
 
 def with_argument_hints(function: Callable[P, R], advice: Mapping[str, str] | None = None) -> Callable[P, R]:
@@ -117,12 +118,15 @@ def option(*, default: Any, check: Check) -> Any:
     return field(default=default, metadata={"check": check})
 
 
-def must(requirement: str, is_valid: Callable[[Any], object]) -> Check:
-    """Return a check that raises the error "must <requirement>" unless `is_valid(value)` is true."""
+def must(requirement: str, is_valid: Callable[[Any], object], *, flags: str | None = None) -> Check:
+    """Return a check that raises the error "must <requirement>" unless `is_valid(value)` is true.
+
+    `flags` states the requirement for a command line, if `requirement` speaks of Python's types.
+    """
 
     def check(name: str, value: Any) -> None:
         if not is_valid(value):
-            raise ConfigError(f"{name}={value!r}: must {requirement}")
+            raise ConfigError(f"{given(name, value)}: must {wording(requirement, flags=flags or requirement)}")
 
     return check
 
@@ -161,7 +165,11 @@ def integer_from(minimum: int, *, maximum: int | None = None) -> Check:
 
 def list_of_strings(example: str) -> Check:
     """Return a check for a list or tuple of non-empty strings. The error message shows `example`."""
-    return must(f"be a list or tuple of strings (none of them empty), such as {example}", are_strings)
+    return must(
+        f"be a list or tuple of strings (none of them empty), such as {example}",
+        are_strings,
+        flags="have no empty name",
+    )
 
 
 def are_strings(items: object) -> bool:

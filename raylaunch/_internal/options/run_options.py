@@ -36,6 +36,7 @@ from raylaunch._internal.options.checks import (
 )
 from raylaunch._internal.options.run_spec import AUTO_SPARES, DEFAULT_MAX_RESTARTS, RunSpec, plain
 from raylaunch._internal.options.shared_options import SharedOptions, as_bounds, backend_names
+from raylaunch._internal.options.spellings import given, spelled, wording
 from raylaunch._internal.options.splits import as_split
 from raylaunch._internal.options.timeouts import StopLimits, Timeouts
 from raylaunch._internal.options.user_env import check_env
@@ -82,11 +83,11 @@ def _check_runtime_env(name: str, value: Any) -> None:
 
 def _check_directory(name: str, path: Any) -> None:
     if path == "" or not isinstance(path, (str, os.PathLike)):
-        raise ConfigError(f"{name}={path!r}: must be a path")
+        raise ConfigError(f"{given(name, path)}: must be a path")
     if "\0" in str(path):
-        raise ConfigError(f"{name}={path!r}: the operating system allows no zero byte")
+        raise ConfigError(f"{given(name, path)}: the operating system allows no zero byte")
     if "://" in local_path(str(path)):  # A URL would be treated as a relative path.
-        raise ConfigError(f"{name}={path!r}: must be a directory, not a URL; mount the storage on all nodes")
+        raise ConfigError(f"{given(name, path)}: must be a directory, not a URL; mount the storage on all nodes")
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -150,6 +151,9 @@ class Options(SharedOptions):
         """Return the default of OMP_NUM_THREADS, which is the number of CPUs that a worker reserves."""
         return max(1, int(self._resolved_resources().get("CPU", 1)))
 
+    def _given(self, name: str) -> str:
+        return given(name, getattr(self, name))
+
     def _requested_bounds(self) -> tuple[int, ...]:
         """Return the minimum and the maximum number of workers, without regard to `world_sizes`."""
         return as_bounds(1 if self.num_workers == "auto" else self.num_workers)
@@ -166,38 +170,37 @@ class Options(SharedOptions):
 
     def _check_sizes(self) -> None:
         """Check that every size in `world_sizes` agrees with `workers_per_node` and `num_workers`."""
-        argument = f"world_sizes={self.world_sizes!r}"
+        argument = self._given("world_sizes")
         minimum, maximum = self._requested_bounds()
         for size in self.world_sizes or ():
             if size % (self.workers_per_node or 1):
                 raise ConfigError(
                     f"{argument}: {size} workers don't fill whole nodes; each size must be a multiple of"
-                    f" workers_per_node={self.workers_per_node} (--nproc-per-node)"
+                    f" {self.workers_per_node}, because of {self._given('workers_per_node')}"
                 )
             if self.num_workers != "auto" and not minimum <= size <= maximum:
                 allowed = f"only {minimum}" if minimum == maximum else f"{minimum} to {maximum}"
                 raise ConfigError(
-                    f"{argument}: has the size {size}, but num_workers (--num-workers, or --nnodes times"
-                    f" --nproc-per-node) allows {allowed}; remove that size, or leave out the bounds, which the listed"
-                    " sizes imply"
+                    f"{argument}: has the size {size}, but {self._given('num_workers')} allows {allowed}; remove that"
+                    " size, or leave out the bounds, which the listed sizes imply"
                 )
 
     def _check_placement(self) -> None:
         """Check that a worker reserves some resource, and that the other options agree with `workers_per_node`."""
-        per_node_argument = f"workers_per_node={self.workers_per_node}"
+        per_node_argument = self._given("workers_per_node")
         if not self._resolved_resources():
-            raise ConfigError(f"resources_per_worker={self.resources_per_worker!r}: a worker must reserve something")
+            raise ConfigError(f"{self._given('resources_per_worker')}: a worker must reserve something")
         if self.workers_per_node is None:
             return
         if self.placement_strategy not in ("auto", "STRICT_SPREAD"):
             raise ConfigError(
-                f"placement_strategy={self.placement_strategy!r}: contradicts {per_node_argument}, which implies"
+                f"{self._given('placement_strategy')}: contradicts {per_node_argument}, which implies"
                 " 'STRICT_SPREAD' for groups of that many workers; leave out one of the two options"
             )
         if not self.world_sizes and any(number % self.workers_per_node for number in self._requested_bounds()):
             meaning = ", which means one worker" if self.num_workers == "auto" else ""
             raise ConfigError(
-                f"num_workers={self.num_workers!r}{meaning}: must be given in multiples of {per_node_argument}"
+                f"{self._given('num_workers')}{meaning}: must be given in multiples of {per_node_argument}"
             )
 
     def _check_gpus(self) -> None:
@@ -205,16 +208,20 @@ class Options(SharedOptions):
         gpus = self._resolved_resources().get("GPU", 0.0)
         backend = self._resolved_backend()
         if bool(gpus) != self.use_gpu:
-            problem = "asks for GPUs: also set use_gpu=True" if gpus else "asks for no GPU, but use_gpu=True"
-            raise ConfigError(f"resources_per_worker={self.resources_per_worker!r} {problem}")
+            problem = (
+                "asks for GPUs: also set use_gpu=True"
+                if gpus
+                else f"asks for no GPU, but {given('use_gpu', True)} does"
+            )
+            raise ConfigError(f"{self._given('resources_per_worker')} {problem}")
         if not gpus and "nccl" in backend_names(backend or ""):
             raise ConfigError(f"backend={backend!r}: nccl needs use_gpu=True; on CPUs use 'gloo'")
 
-        argument = f"resources_per_worker['GPU']={gpus:g}"
+        argument = spelled("resources_per_worker", f"resources_per_worker['GPU']={gpus:g}")
         if gpus > 1 and not (self.virtual_local_rank and gpus.is_integer()):
             raise ConfigError(
-                f"{argument}: one worker drives one GPU; several (a whole number) need virtual_local_rank=True"
-                " (--virtual-local-rank)"
+                f"{argument}: one worker drives one GPU; several (a whole number) need"
+                f" {wording('virtual_local_rank=True', flags='--virtual-local-rank')}"
             )
         if 0 < gpus < 1 and backend not in (None, "gloo"):
             raise ConfigError(
@@ -224,15 +231,16 @@ class Options(SharedOptions):
         gpus_per_node = gpus * (self.workers_per_node or 1)
         if gpus_per_node > 1 and not gpus_per_node.is_integer():
             raise ConfigError(
-                f"{argument}: workers_per_node={self.workers_per_node} makes {gpus_per_node:g} GPUs on each node:"
+                f"{argument}: {self._given('workers_per_node')} makes {gpus_per_node:g} GPUs on each node:"
                 " must be a whole number, or at most one"
             )
 
         # A worker can't use parts of two GPUs, so the workers' shares must fill each GPU of a node exactly.
         if gpus < 1 < gpus_per_node and not math.isclose(1 / gpus, round(1 / gpus)):
             raise ConfigError(
-                f"{argument}: with workers_per_node={self.workers_per_node}, some GPUs would have more workers than"
-                " they have room for; use a share that divides a GPU evenly, such as 0.5 with an even workers_per_node"
+                f"{argument}: with {self._given('workers_per_node')}, some GPUs would have more workers than"
+                " they have room for; use a share that divides a GPU evenly, such as 0.5 with an even number of"
+                " workers per node"
             )
 
 

@@ -6,7 +6,7 @@ import itertools
 import math
 import numbers
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Any, Literal
 
 from raylaunch._internal.failures.errors import ConfigError
@@ -22,6 +22,7 @@ from raylaunch._internal.options.checks import (
     optional,
     or_auto,
 )
+from raylaunch._internal.options.spellings import given, name_in, spelled, wording
 from raylaunch._internal.options.timeouts import Timeouts
 
 #: A run may require at most this many workers in order to start. A larger minimum is almost certainly a typo.
@@ -45,8 +46,9 @@ check_max_restarts = must(
 )
 
 
-def _check_num_workers(name: str, value: Any) -> None:
-    argument = f"{name}={value!r}"
+def check_num_workers(name: str, value: Any) -> None:
+    """Raise `ConfigError` unless the value is a valid number of workers or of nodes, or a range of such numbers."""
+    argument = given(name, value)
     bounds = as_bounds(value)
     if len(bounds) != 2 or not all(is_int(number) for number in bounds):
         raise ConfigError(f"{argument}: must be a whole number, or a pair of them (minimum, maximum)")
@@ -56,19 +58,25 @@ def _check_num_workers(name: str, value: Any) -> None:
     if minimum > LARGEST_MINIMUM:
         raise ConfigError(f"{argument}: the minimum must be at most {LARGEST_MINIMUM}")
     if minimum > maximum:
-        raise ConfigError(f"{argument}: the minimum is above the maximum; did you mean ({maximum}, {minimum})?")
+        swapped = wording(f"({maximum}, {minimum})", flags=f"{maximum}:{minimum}")
+        raise ConfigError(f"{argument}: the minimum is above the maximum; did you mean {swapped}?")
 
 
 def _check_world_sizes(name: str, value: Any) -> None:
-    argument = f"{name}={value!r}"
+    argument = given(name, value)
     is_collection = isinstance(value, (tuple, list, range, set, frozenset))
     sizes = list(itertools.islice(value, MAX_LISTED_SIZES + 1)) if is_collection else []
     if not sizes or not all(is_int(size) for size in sizes):
-        raise ConfigError(
-            f"{argument}: must be a tuple, list or range of one or more whole numbers, such as (8, 16, 32)"
+        allowed = wording(
+            "a tuple, list or range of one or more whole numbers, such as (8, 16, 32)",
+            flags="whole numbers, each at least 1, as in --world-sizes=8,16,32",
         )
+        raise ConfigError(f"{argument}: must be {allowed}")
     if len(sizes) > MAX_LISTED_SIZES:
-        raise ConfigError(f"{name}: must have at most {MAX_LISTED_SIZES} sizes; for any size, use num_workers instead")
+        raise ConfigError(
+            f"{name_in(spelled(name, name))}: must have at most {MAX_LISTED_SIZES} sizes; for any size, use"
+            f" {wording('num_workers', flags='--num-workers')} instead"
+        )
     if min(sizes) < 1:
         raise ConfigError(f"{argument}: each size must be at least 1")
     if min(sizes) > LARGEST_MINIMUM:
@@ -84,12 +92,12 @@ def _check_resources(name: str, amounts: Any) -> None:
     if not isinstance(amounts, Mapping):
         raise ConfigError(f"{name}={amounts!r}: must map resource names to amounts, such as {{'CPU': 4}}")
     for resource, amount in amounts.items():
-        argument = f"{name}[{resource!r}]={amount!r}"
+        argument = spelled(name, f"{name}[{resource!r}]={amount!r}")
         if not isinstance(resource, str) or not resource.strip():
             raise ConfigError(f"{argument}: a resource's name must be a string, and not empty")
         is_number = isinstance(amount, numbers.Real) and not isinstance(amount, bool)
         if not is_number or not math.isfinite(amount) or amount < 0:
-            raise ConfigError(f"{argument}: must be a number, at least 0")
+            raise ConfigError(f"{argument}: the amount of {resource} must be a number, at least 0")
 
 
 def _check_backend(name: str, backend: Any) -> None:
@@ -108,7 +116,7 @@ def backend_names(backend: str) -> set[str]:
 class SharedOptions:
     """The options that every process may see. Their values must be plain data without secrets."""
 
-    num_workers: int | tuple[int, int] | Literal["auto"] = option(default="auto", check=or_auto(_check_num_workers))
+    num_workers: int | tuple[int, int] | Literal["auto"] = option(default="auto", check=or_auto(check_num_workers))
     world_sizes: Sequence[int] | None = option(default=None, check=optional(_check_world_sizes))
     use_gpu: bool = option(default=False, check=check_boolean)
     workers_per_node: int | None = option(default=None, check=optional(integer_from(1)))
@@ -133,6 +141,7 @@ class SharedOptions:
         check=must(
             "be a whole number per node, at least 0, or 'auto'",
             lambda value: value >= 0 if is_int(value) else value == "auto",
+            flags="be a whole number per node, at least 0, or auto",
         ),
     )
     preload: Sequence[str] | None = option(default=(), check=optional(list_of_strings("('my_models',)")))
@@ -143,3 +152,8 @@ class SharedOptions:
     virtual_local_rank: bool = option(default=False, check=check_boolean)
     numa_binding: str | None = option(default=None, check=optional(one_of(*AFFINITY_MODES)))
     isolation: str = option(default="actor", check=one_of("actor", "process"))
+
+
+def check_option(name: str, value: Any) -> None:
+    """Apply the check of one option, for a front end that computes with the value before it can build `Options`."""
+    next(item for item in fields(SharedOptions) if item.name == name).metadata["check"](name, value)

@@ -7,6 +7,7 @@ from typing import Any, Literal
 
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import with_argument_hints
+from raylaunch._internal.options.spellings import given, wording
 
 #: The longest allowed timeout, in seconds (about three years). Much larger values would overflow system timers.
 LONGEST_TIMEOUT = 1e8
@@ -35,13 +36,16 @@ LEASE_RETRY_SECONDS = 10.0
 MAX_RETRANSMISSION_SECONDS = 120.0
 #: A silent worker is first reported after this many seconds, or after half of `timeouts.unresponsive` if that is less.
 SILENT_WORKER_SECONDS = 30.0
-#: The values other than numbers that fields of `Timeouts` accept, and how an error describes those values.
+#: The values other than numbers that fields of `Timeouts` accept, and how an error describes those values, in Python
+#: and on a command line.
 _SPECIAL_TIMEOUTS = {"placement": ("auto", None), "unreachable": ("auto",), "hang": ("auto", None)}
+_OUTAGE_NOTE = "The wait always has a limit, because Ray itself gives up a silent node"
 _TIMEOUT_ADVICE = {
-    "placement": ', or "auto", or None for no limit',
-    "unreachable": ', or "auto". The wait always has a limit, because Ray itself gives up a silent node',
-    "hang": ', or "auto", or None to disable hang detection',
+    "placement": (', or "auto", or None for no limit', ""),
+    "unreachable": (f', or "auto". {_OUTAGE_NOTE}', f", or auto. {_OUTAGE_NOTE}"),
+    "hang": (', or "auto", or None to disable hang detection', ", or auto, or 0 to disable hang detection"),
 }
+_MAY_BE_ZERO = ("placement", "last_call", "save", "shutdown", "min_generation_age")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -113,7 +117,13 @@ class Timeouts:
             name = timeout_field.name
             value = getattr(self, name)
             if value not in _SPECIAL_TIMEOUTS.get(name, ()):
-                _check_timeout(name, value)
+                python_advice, flag_advice = _TIMEOUT_ADVICE.get(name, ("", ""))
+                check_seconds(
+                    given(f"timeouts.{name}", value),
+                    value,
+                    may_be_zero=name in _MAY_BE_ZERO,
+                    alternatives=wording(python_advice, flags=flag_advice),
+                )
                 object.__setattr__(self, name, float(value))
 
 
@@ -161,16 +171,13 @@ def longest_silence(outage_seconds: float) -> float:
     return max(MIN_LEASE_SECONDS, outage_seconds + backoff_seconds + LEASE_RETRY_SECONDS)
 
 
-def _check_timeout(name: str, value: Any) -> None:
-    argument = f"timeouts.{name}={value!r}"
-    alternatives = _TIMEOUT_ADVICE.get(name, "")
-
+def check_seconds(argument: str, value: Any, *, may_be_zero: bool = True, alternatives: str = "") -> None:
+    """Raise `ConfigError` unless a value can be a timeout. `argument` is the setting as the user has written it."""
     is_number = isinstance(value, (int, float)) and not isinstance(value, bool)
     is_in_range = is_number and abs(value) <= LONGEST_TIMEOUT
     if not is_in_range:
         raise ConfigError(f"{argument}: must be a finite number of seconds, at most 1e8{alternatives}")
 
-    may_be_zero = name in ("placement", "last_call", "save", "shutdown", "min_generation_age")
     if may_be_zero and value < 0:
         raise ConfigError(f"{argument}: must be at least 0")
     if not may_be_zero and value <= 0:

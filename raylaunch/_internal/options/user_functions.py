@@ -8,16 +8,20 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from raylaunch._internal.failures.errors import ConfigError
+from raylaunch._internal.options.spellings import given, wording
 from raylaunch._internal.text import function_name
 
 
 def check_health_check(name: str, check: Any) -> None:
-    argument = f"{name}={check!r}"
+    argument = given(name, check)
     is_word_list = isinstance(check, (tuple, list)) and all(isinstance(word, str) and word for word in check)
     if is_word_list and check:
         return
     if not callable(check):
-        raise ConfigError(f"{argument}: must be a function without arguments, or a command as a list of strings")
+        allowed = wording(
+            "a function without arguments, or a command as a list of strings", flags="a command without empty words"
+        )
+        raise ConfigError(f"{argument}: must be {allowed}")
     try:
         signature = _signature(check)
     except (TypeError, ValueError):  # Some built-in functions have no signature.

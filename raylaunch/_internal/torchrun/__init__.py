@@ -11,7 +11,7 @@ Both run in the process that the user starts, which this package calls the launc
 The other modules serve these stages:
 
     entry.py                builds the command that each rank runs
-    values.py               parses the values of options
+    values.py               converts the text of options to values
     rendezvous_options.py   interprets torchrun's rendezvous options
     logs_specs.py           translates torch's `LogsSpecs`
     job_plan.py             describes the job of launchers that form their own Ray cluster

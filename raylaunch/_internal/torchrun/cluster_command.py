@@ -14,6 +14,7 @@ from raylaunch._internal.options.checks import checked_working_directory
 from raylaunch._internal.torchrun.failure import exit_code
 from raylaunch._internal.torchrun.job_plan import job_for_cluster
 from raylaunch._internal.torchrun.parser import parse_cluster_command
+from raylaunch._internal.torchrun.plan import flag_spellings
 from raylaunch._internal.torchrun.run_command import print_message
 
 
@@ -22,7 +23,8 @@ def main(arguments: Sequence[str]) -> int:
     log = functools.partial(print_message, "raylaunch cluster")
     args = parse_cluster_command(arguments)
     try:
-        job = job_for_cluster(args, os.environ, checked_working_directory())
+        with flag_spellings(args).applied():
+            job = job_for_cluster(args, os.environ, checked_working_directory())
         check_program_exists(job.command[0])
         return take_part(job, log)
     except (ConfigError, ConnectionError) as error:

@@ -56,9 +56,12 @@ def command_from_args(args: argparse.Namespace, environ: Mapping[str, str], cwd:
 
     parse_placeholders(script_args)  # This raises ConfigError for a malformed {latest:GLOB} placeholder.
     if args.no_python and pass_local_rank:
-        raise ConfigError("When using the '--no-python' flag, you must also set the '--use-env' flag.")
+        raise ConfigError(f"When using the '{args.typed['no_python']}' flag, you must also set the '--use-env' flag.")
     if args.no_python and args.module and not args.run_path:
-        raise ConfigError("Don't use both the '--no-python' flag and the '--module' flag at the same time.")
+        raise ConfigError(
+            f"Don't use both the '{args.typed['no_python']}' flag and the '{args.typed['module']}' flag at the same"
+            " time."
+        )
 
     _refuse_other_command(args, environ, cwd)
 
@@ -85,9 +88,9 @@ def command_from_args(args: argparse.Namespace, environ: Mapping[str, str], cwd:
 
     if args.resume_trainer and entry is Entry.PROGRAM:
         raise ConfigError(
-            f"--resume-trainer can't reach the Trainer in {program}, which runs as a separate executable. Name a Python"
-            " script or module, without --no-python and PYTHON_EXEC. Or leave out --resume-trainer, and call"
-            " raylaunch.integrations.transformers.train in the program"
+            f"{args.typed['resume_trainer']} can't reach the Trainer in {program}, which runs as a separate executable."
+            " Name a Python script or module, without --no-python and PYTHON_EXEC. Or leave out --resume-trainer, and"
+            " call raylaunch.integrations.transformers.train in the program"
         )
     if "\0" in program or not program:
         raise ConfigError(f"{program!r} is not the name of a program")
@@ -154,7 +157,7 @@ def _master_port(args: argparse.Namespace) -> int:
     """Return the value of --master-port, or 0 (any free port) if torchrun 2.13 would ignore the option."""
     port = args.master_port or 0
     if not 0 <= port <= 65535:
-        raise ConfigError(f"--master-port={port}: must be a port, from 1 to 65535")
+        raise ConfigError(f"{args.typed['master_port']}: must be a port, from 1 to 65535")
     is_static_rendezvous = args.rdzv_backend == "static" and not args.rdzv_endpoint and not args.standalone
     return port if is_static_rendezvous else 0
 

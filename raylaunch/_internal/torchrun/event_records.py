@@ -14,6 +14,7 @@ import traceback
 from typing import TYPE_CHECKING, Any
 
 from raylaunch._internal.failures.errors import ConfigError, RunFailedError
+from raylaunch._internal.options.spellings import given
 from raylaunch._internal.torchrun.failure import error_data, process_exit_code
 
 if TYPE_CHECKING:
@@ -44,7 +45,7 @@ class ElasticEventRecorder:
             try:
                 get_logging_handler(self._handler)
             except KeyError:
-                raise ConfigError(f"--event-log-handler={self._handler}: torch has no such handler") from None
+                raise ConfigError(f"{given('event_log_handler', self._handler)}: torch has no such handler") from None
 
     def record_success(self, result: RunResult) -> None:
         self._run_id = result.run_id

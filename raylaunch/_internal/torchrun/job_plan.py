@@ -26,13 +26,13 @@ from raylaunch._internal.job_cluster import slurm
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
 from raylaunch._internal.job_cluster.job import Endpoint, Job
 from raylaunch._internal.options.timeouts import Timeouts
-from raylaunch._internal.torchrun import rendezvous_options, values
+from raylaunch._internal.torchrun import rendezvous_options
 from raylaunch._internal.torchrun.options import DEFAULT_STOP_SIGNALS, DefaultNumber, DefaultText
 from raylaunch._internal.torchrun.plan import (
     Plan,
     parse_bounds,
     parse_signals,
-    shutdown_seconds,
+    parse_timeouts,
 )
 
 #: How long launchers wait for each other by default, in seconds. The first value is torch's `join_timeout`. The second
@@ -64,7 +64,7 @@ def choose_cluster(args: argparse.Namespace, plan: Plan, log: Callable[[str], No
             " has a launcher, add --address=local to form a cluster for the job, or give all the same --rdzv-id"
         )
         if args.node_rank:
-            raise ConfigError(f"--node-rank={args.node_rank}: {problem}")
+            raise ConfigError(f"{args.typed['node_rank']}: {problem}")
         if args.rdzv_endpoint or spans_step:
             log(problem)
     elif not address and (found_address := discovery.cluster_to_join(below=os.environ.get("RAY_TMPDIR"))):
@@ -91,8 +91,8 @@ def job_for_run(args: argparse.Namespace, plan: Plan, environ: Mapping[str, str]
     is_standalone = plan.standalone or (maximum == 1 and not args.master_port and not args.rdzv_endpoint)
     if counts_nodes and not is_standalone and (_static_node_rank(args) or 0) >= maximum:
         raise ConfigError(
-            f"--node-rank={args.node_rank} is too high for --nnodes={args.nnodes}. Number the nodes from 0, and give"
-            " all launchers the number of nodes with --nnodes. For independent runs, add --standalone"
+            f"{args.typed['node_rank']} is too high for {args.typed['nnodes']}. Number the nodes from 0, and"
+            " give all launchers the number of nodes with --nnodes. For independent runs, add --standalone"
         )
 
     job = _job(
@@ -142,7 +142,7 @@ def job_for_cluster(args: argparse.Namespace, environ: Mapping[str, str], cwd: s
     other_words.remove(program)
 
     has_bounds = not isinstance(args.nnodes, DefaultText)
-    minimum, maximum = parse_bounds("--nnodes", args.nnodes) if has_bounds else (None, None)
+    minimum, maximum = parse_bounds("nnodes", args.nnodes) if has_bounds else (None, None)
     job = _job(
         args,
         environ,
@@ -182,11 +182,8 @@ def _job(
     max_nodes: int | None,
 ) -> Job:
     """Return the job for the options that `raylaunch run` and `raylaunch cluster` have in common."""
-    conf = rendezvous_options.parse_conf(args.rdzv_conf)
-    join_seconds = rendezvous_options.parse_timeouts(conf, "--rdzv-conf ").get("placement")
-    stop_seconds = shutdown_seconds(args.shutdown_timeout, environ)
-    save_seconds = values.parse_seconds("--save-timeout", args.save_timeout)
-    unreachable = values.parse_seconds_or_auto("--unreachable-timeout", args.unreachable_timeout)
+    conf = rendezvous_options.parse_conf(args.typed["rdzv_conf"], args.rdzv_conf)
+    timeouts = parse_timeouts(args, environ)
     job = Job(
         endpoint=None,
         may_lead=True,
@@ -198,9 +195,9 @@ def _job(
         max_nodes=1,
         expected_nodes=None,
         join_seconds=JOIN_SECONDS,
-        stop_seconds=stop_seconds,
-        save_seconds=max(save_seconds, stop_seconds),
-        outage_seconds=own_ray.outage_seconds(unreachable),
+        stop_seconds=timeouts.shutdown,
+        save_seconds=max(timeouts.save, timeouts.shutdown),
+        outage_seconds=own_ray.outage_seconds(timeouts.unreachable),
         stop_signals=parse_signals(DEFAULT_STOP_SIGNALS),
         local_address=args.local_addr,
     )
@@ -218,7 +215,7 @@ def _job(
     elif step is not None:
         if (min_nodes or 1) > step.tasks:
             raise ConfigError(
-                f"--nnodes={args.nnodes} needs {min_nodes} launchers, but srun has started {step.tasks}. Request more"
+                f"{args.typed['nnodes']} needs {min_nodes} launchers, but srun has started {step.tasks}. Request more"
                 " nodes, or give launchers from other steps the same --rdzv-endpoint=HOST:PORT"
             )
         _require_one_launcher_per_node(environ)
@@ -243,7 +240,7 @@ def _job(
         min_nodes=min_nodes,
         max_nodes=max_nodes,
         node_rank=node_rank,
-        join_seconds=job.join_seconds if join_seconds is None else join_seconds,
+        join_seconds=timeouts.placement if isinstance(timeouts.placement, float) else job.join_seconds,
     )
 
 
@@ -253,7 +250,7 @@ def _refuse_to_train_alone(args: argparse.Namespace, step: slurm.Step | None) ->
         return
     if args.rdzv_endpoint.partition(":")[0] not in ("localhost", "127.0.0.1"):
         raise ConfigError(
-            f"srun has started the command on {step.nodes} nodes with --rdzv-endpoint={args.rdzv_endpoint}, but the"
+            f"srun has started the command on {step.nodes} nodes with {args.typed['rdzv_endpoint']}, but the"
             f" command allows only one node, so each node would train alone. Add --nnodes={step.nodes}, or remove"
             " --rdzv-endpoint for independent runs"
         )

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from raylaunch._internal.options.shared_options import AFFINITY_MODES
+from raylaunch._internal.options.shared_options import AFFINITY_MODES, SPOT_CLOUDS
 
 #: torchrun's default for --signals-to-handle.
 DEFAULT_STOP_SIGNALS = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
@@ -369,7 +369,7 @@ RAY = (
     Option(
         ("--spot",),
         help="watch this cloud's preemption notices, and drain a node when it receives a notice",
-        choices=("aws", "gcp", "azure"),
+        choices=SPOT_CLOUDS,
         passed_on=True,
     ),
     Option(

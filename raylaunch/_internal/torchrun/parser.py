@@ -12,7 +12,7 @@ import os
 from collections.abc import Sequence
 from dataclasses import replace
 from importlib import metadata
-from typing import Any
+from typing import Any, NamedTuple
 
 from raylaunch._internal.torchrun.options import (
     GROUPS,
@@ -48,6 +48,66 @@ To resume from the script's own newest checkpoint, pass it an argument such as
 '--resume={{latest:out/checkpoint-*}}'. For a tool that calls torchrun itself,
 such as `accelerate launch`, use `raylaunch wrap`.
 """
+
+
+class _Setting(NamedTuple):
+    """One occurrence of an option, on the command line or in the environment."""
+
+    #: The option as the user has written it, such as `--nnodes=2`, `PET_NNODES=2` or `--standalone`.
+    typed: str
+    #: The value. For an option that takes none, this is "1" or "0", as in the option's variable.
+    text: str
+
+
+class _CollectSetting(argparse.Action):
+    def __call__(self, _parser: argparse.ArgumentParser, namespace: Any, text: Any, name: str | None = None) -> None:
+        setattr(namespace, self.dest, [*getattr(namespace, self.dest), _Setting(f"{name}={text}", text)])
+
+
+def _add_option(group: Any, option: Option) -> argparse.Action:
+    """Let argparse collect an option's settings, which `_resolve_options` then converts."""
+    details: dict[str, Any]
+    if option.parse is None:
+        details = {"action": "store_const", "const": [_Setting(option.name, str(int(option.const)))]}
+    else:
+        details = {"action": _CollectSetting, "choices": option.choices, "metavar": option.metavar}
+    action: argparse.Action = group.add_argument(
+        *option.all_names, dest=option.dest, default=[], help=option.help.replace("%", "%%"), **details
+    )
+    return action
+
+
+def _resolve_options(parser: argparse.ArgumentParser, args: argparse.Namespace, options: Sequence[Option]) -> None:
+    """Replace each option's settings in `args` by its value, and record the user's words in `args.typed`."""
+    args.typed = {}
+    for option in options:
+        if option.stored_as:  # The flag shares its attribute with another option.
+            continue
+        settings = getattr(args, option.dest)
+        # torchrun doesn't convert the variable of a number if the command line overrides it.
+        ignores_variable = not option.in_environment or (settings and option.parse in (int, float))
+        if option.variable in os.environ and not ignores_variable:
+            text = os.environ[option.variable]
+            settings = [_Setting(f"{option.variable}={text}", text), *settings]
+
+        values = [_convert(parser, option, setting) for setting in settings]
+        words = [setting.typed for setting in settings]
+        if option.repeatable:
+            setattr(args, option.dest, [item for value in values for item in value])
+            args.typed[option.dest] = " ".join(words)
+        else:
+            setattr(args, option.dest, values[-1] if values else option.default)
+            args.typed[option.dest] = words[-1] if words else f"{option.name}={option.default}"
+
+
+def _convert(parser: argparse.ArgumentParser, option: Option, setting: _Setting) -> Any:
+    choices = ("0", "1") if option.parse is None else option.choices
+    if choices and setting.text not in choices:
+        parser.error(f"{setting.typed}: must be one of {', '.join(choices)}")
+    try:
+        return setting.text == "1" if option.parse is None else option.parse(setting.text)
+    except ValueError:
+        parser.error(f"{setting.typed}: must be {'a whole number' if option.parse is int else 'a number'}")
 
 
 class _PrintShortHelp(argparse.Action):
@@ -108,12 +168,12 @@ class _RunParser(argparse.ArgumentParser):
         for title, options in GROUPS.items():
             group = self.add_argument_group(title)
             for option in options:
-                action = self._add_option(group, option)
+                action = _add_option(group, option)
                 is_missing_from_torchrun = bool(torchrun_names) and option.name not in torchrun_names
                 if options is RAY or is_missing_from_torchrun:
                     self._extra_actions.add(action)
             if use_env and options is PROGRAM:
-                self._add_option(group, USE_ENV)
+                _add_option(group, USE_ENV)
 
         completion = self.add_argument(
             "--print-completion",
@@ -129,54 +189,6 @@ class _RunParser(argparse.ArgumentParser):
         self.add_argument(
             "training_script", metavar="PROGRAM", help="a Python script, unless --module or --no-python is given"
         )
-
-    def _add_option(self, group: Any, option: Option) -> argparse.Action:
-        """Add an option to an argument group. The option's PET_* environment variable overrides its default."""
-        default = option.default
-        if option.in_environment:
-            default = os.environ.get(option.variable, default)
-        if option.parse is None:
-            return self._add_flag(group, option, default)
-
-        # argparse doesn't check a default against the choices, and can't extend a default that is a string.
-        if isinstance(default, str):
-            if option.choices is not None and default not in option.choices:
-                self.error(f"{option.variable}={default!r}: must be one of {', '.join(option.choices)}")
-            if option.repeatable:
-                default = option.parse(default)
-
-        # argparse also converts the default, and `str` would turn a `DefaultText` into an ordinary string.
-        convert = (lambda text: text) if option.parse is str else option.parse
-        action: argparse.Action = group.add_argument(
-            *option.all_names,
-            action="extend" if option.repeatable else "store",
-            type=convert,
-            default=default,
-            choices=option.choices,
-            metavar=option.metavar,
-            help=option.help.replace("%", "%%"),
-        )
-        return action
-
-    def _add_flag(self, group: Any, option: Option, default: Any) -> argparse.Action:
-        """Add an option that takes no value. `default` is a string if it comes from the environment."""
-        if isinstance(default, str):
-            if default not in ("0", "1"):
-                self.error(f"{option.variable}={default!r}: must be 0 or 1")
-            default = default == "1"
-        if option.stored_as:
-            # The flag shares its attribute with another option, which supplies the default.
-            default = argparse.SUPPRESS
-
-        action: argparse.Action = group.add_argument(
-            *option.all_names,
-            action="store_const",
-            const=option.const,
-            dest=option.dest,
-            default=default,
-            help=option.help,
-        )
-        return action
 
     def _reject_options(self, names: frozenset[str]) -> None:
         """Report a usage error if any of these options is used, on the command line or through its PET_* variable."""
@@ -254,6 +266,8 @@ def _unsupported_message(name: str) -> str:
 def parse(arguments: Sequence[str], *, prog: str = "raylaunch run", launch_style: bool = False) -> argparse.Namespace:
     """Parse a command line into a namespace whose attributes have the same names as in torchrun.
 
+    The additional attribute `typed` maps these names to the user's words, for messages.
+
     Args:
         arguments: The arguments that follow `raylaunch run`.
         prog: The name of the launcher, for usage and error messages.
@@ -272,6 +286,7 @@ def parse(arguments: Sequence[str], *, prog: str = "raylaunch run", launch_style
         script_args = script_args[1:]
 
     args = parser.parse_args(launcher_args)
+    _resolve_options(parser, args, (*OPTIONS, USE_ENV) if launch_style else OPTIONS)
     args.training_script_args = list(script_args)
     return args
 
@@ -305,18 +320,13 @@ def parse_cluster_command(arguments: Sequence[str]) -> argparse.Namespace:
     shared_options = [
         replace(option, help=_CLUSTER_OPTIONS[option.name]) for option in OPTIONS if option.name in _CLUSTER_OPTIONS
     ]
-    for option in (*MEETING, *shared_options):
-        parser.add_argument(
-            *option.all_names,
-            # `str` would turn a `DefaultText` into an ordinary string.
-            type=int if option.parse is int else lambda text: text,
-            default=os.environ.get(option.variable, option.default),
-            metavar=option.metavar,
-            help=option.help,
-        )
+    options = (*MEETING, *shared_options)
+    for option in options:
+        _add_option(parser, option)
     parser.add_argument("program", metavar="PROGRAM", nargs=argparse.REMAINDER, help="for example: python train.py")
 
     args = parser.parse_args(arguments)
+    _resolve_options(parser, args, options)
     if args.program[:1] == ["--"]:
         del args.program[0]
     if not args.program:

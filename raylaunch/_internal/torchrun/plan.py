@@ -27,8 +27,9 @@ from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import other_accelerator
 from raylaunch._internal.options.resources import count_fitting, describe_resources
 from raylaunch._internal.options.run_options import Options
-from raylaunch._internal.options.shared_options import check_max_restarts
-from raylaunch._internal.options.timeouts import Timeouts
+from raylaunch._internal.options.shared_options import check_max_restarts, check_num_workers, check_option
+from raylaunch._internal.options.spellings import Spellings, given, name_in, spelled
+from raylaunch._internal.options.timeouts import Timeouts, check_seconds
 from raylaunch._internal.torchrun import rendezvous_options, values
 from raylaunch._internal.torchrun.entry import command_from_args, with_identity
 from raylaunch._internal.torchrun.options import MEETING, OPTIONS, WITHOUT_EFFECT, DefaultText
@@ -39,6 +40,12 @@ DEFAULT_SHUTDOWN_SECONDS = 30.0
 
 #: The values of --nproc-per-node that derive the number of workers from the devices of a node.
 DEVICE_KEYWORDS = ("auto", "cpu", "gpu", "npu", "xpu")
+#: The attribute of the parsed command line for each option whose name differs.
+_ATTRIBUTES = {
+    "workers_per_node": "nproc_per_node",
+    "exclude_nodes": "exclude_node",
+    **{f"timeouts.{name}": f"{name}_timeout" for name in ("start", "save", "shutdown", "hang", "unreachable")},
+}
 
 
 @dataclass(frozen=True)
@@ -53,6 +60,25 @@ class SizeRequest:
     resources: Mapping[str, float]
     #: The minimum number of nodes.
     min_nodes: int
+
+
+def size_request(
+    *, per_node: int | str | None, use_gpu: bool | None, resources: Mapping[str, float], min_nodes: int
+) -> SizeRequest:
+    """Return a request in which the resources decide about GPUs if `use_gpu` is None, or raise `ConfigError`."""
+    check_option("resources_per_worker", resources)
+    resources_argument = given("resources_per_worker", resources)
+    if use_gpu is False and resources.get("GPU"):
+        raise ConfigError(f"{resources_argument}: can't reserve GPUs together with {given('use_gpu', use_gpu)}")
+    refusal = given("use_gpu", use_gpu) if use_gpu is False else resources_argument
+    if use_gpu is None and "GPU" in resources:
+        use_gpu = bool(resources["GPU"] > 0)
+    if per_node == "gpu" and use_gpu is False:
+        raise ConfigError(
+            f"{given('workers_per_node', per_node)} starts a worker for each GPU, and can't be used together with"
+            f" {refusal}"
+        )
+    return SizeRequest(per_node=per_node, use_gpu=use_gpu, resources=dict(resources), min_nodes=min_nodes)
 
 
 @dataclass(frozen=True)
@@ -122,8 +148,9 @@ def _max_workers_per_node(request: SizeRequest, nodes: Sequence[Mapping[str, flo
     capacities = [count_fitting(resources, node) for node in nodes if node.get(device_type)]
     capacities = [capacity for capacity in capacities if capacity]
     if not capacities:
+        argument = spelled("workers_per_node", f"--nproc-per-node={request.per_node}")
         raise ConfigError(
-            f"--nproc-per-node={request.per_node}: no node of the cluster has {describe_resources(resources)}"
+            f"{argument}: no node of the cluster has {describe_resources(resources)}"
             " for one worker. If such a node will join the cluster, give the number of workers per node instead, and"
             " add --use-gpu if the workers need GPUs"
         )
@@ -156,6 +183,8 @@ class Plan:
     event_log_handler: str = "null"
     #: One-line messages that the launcher shows to the user before it connects to Ray.
     notes: tuple[str, ...] = ()
+    #: The user's words for the options, for the checks that run after the plan has been built.
+    spellings: Spellings = field(default_factory=Spellings, compare=False)
 
     def __post_init__(self) -> None:
         check_max_restarts("max_restarts", self.max_restarts)
@@ -172,7 +201,8 @@ class Plan:
     def options_for(self, size: Size) -> Options:
         """Return the final options of the run, or raise `ConfigError` if they are invalid for the resolved size."""
         size_options = _size_options(self.bounds, self.size_request, size)
-        return replace(self.options, world_sizes=self.world_sizes, max_restarts=self.max_restarts, **size_options)
+        with self.spellings.applied():
+            return replace(self.options, world_sizes=self.world_sizes, max_restarts=self.max_restarts, **size_options)
 
 
 def provisional_options(
@@ -240,7 +270,24 @@ def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str, *, for_
     Raises:
         ConfigError: The options are invalid.
     """
-    rendezvous_options.check_backend(args.rdzv_backend)
+    with flag_spellings(args).applied():
+        return _plan(args, environ, cwd, for_head=for_head)
+
+
+def flag_spellings(args: argparse.Namespace) -> Spellings:
+    """Return the words of a command line and of its variables by the names of the options that they set."""
+    typed = dict(args.typed)
+    typed.update({name: typed[attribute] for name, attribute in _ATTRIBUTES.items() if attribute in typed})
+    if "runtime_env" in typed:  # `raylaunch cluster` has no options for the workers.
+        typed["runtime_env"] = name_in(typed["runtime_env"])
+        if args.num_workers is None:
+            typed["num_workers"] = f"{typed['nnodes']} with {typed['nproc_per_node']}"
+    return Spellings(typed, uses_flags=True)
+
+
+def _plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str, *, for_head: bool) -> Plan:
+    typed = args.typed
+    rendezvous_options.check_backend(typed["rdzv_backend"], args.rdzv_backend)
     command = command_from_args(args, environ, cwd)
 
     notes = []
@@ -254,34 +301,29 @@ def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str, *, for_
     if run_id is not None and run_id != args.rdzv_id:
         notes.append(f"the run's id is {run_id}, because Ray doesn't allow the name {args.rdzv_id!r}")
 
-    resources = values.parse_resources("--resources-per-worker", args.resources_per_worker)
-    use_gpu = _requested_gpu_use(args, resources)
+    amounts = values.parse_mapping(typed["resources_per_worker"], args.resources_per_worker)
+    resources = {name: values.as_number(amount) for name, amount in amounts.items()}
     address = _cluster_address(args, environ, notes)
-    world_sizes = values.parse_world_sizes("--world-sizes", args.world_sizes)
+    world_sizes = None if args.world_sizes is None else _parse_world_sizes(args.world_sizes)
     bounds, per_node = _bounds_and_workers_per_node(args, world_sizes, notes)
     if per_node == "npu":
         resources = {"NPU": 1.0, **resources}
     if per_node == "xpu":  # Ray counts Intel's devices as GPUs.
         per_node = "gpu"
-    if per_node == "gpu" and use_gpu is False:
-        raise ConfigError(
-            f"--nproc-per-node={args.nproc_per_node} starts a worker for each GPU, and can't be used together with"
-            " --no-use-gpu"
-        )
-    request = SizeRequest(per_node=per_node, use_gpu=use_gpu, resources=resources, min_nodes=bounds[0])
+    request = size_request(per_node=per_node, use_gpu=args.use_gpu, resources=resources, min_nodes=bounds[0])
 
     logs = _log_settings(args, environ)
     options = provisional_options(
         bounds,
         request,
         world_sizes=world_sizes,
-        timeouts=_parse_timeouts(args, environ),
-        label_selector=values.parse_labels("--label-selector", args.label_selector),
+        timeouts=parse_timeouts(args, environ),
+        label_selector=values.parse_mapping(typed["label_selector"], args.label_selector) or None,
         exclude_nodes=tuple(args.exclude_node),
-        health_check=values.split_command_line("--health-check", args.health_check),
-        spares=_parse_spares(args.spares),
+        health_check=values.split_command_line(typed["health_check"], args.health_check),
+        spares=values.as_count(args.spares),
         preload=_parse_preload(args),
-        runtime_env=values.parse_runtime_env(args.runtime_env),
+        runtime_env=values.parse_runtime_env(typed["runtime_env"], args.runtime_env),
         log_dir=_resolve_log_dir(args.log_dir, cwd, notes),
         **_forwarded_options(args),
     )
@@ -302,6 +344,7 @@ def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str, *, for_
         signals=parse_signals(args.signals_to_handle),
         event_log_handler=args.event_log_handler,
         notes=tuple(notes),
+        spellings=flag_spellings(args),
     )
 
 
@@ -316,7 +359,7 @@ def _cluster_address(args: argparse.Namespace, environ: Mapping[str, str], notes
         return address
     if address:
         raise ConfigError(
-            f"--standalone starts a new Ray cluster, and --address={address} uses an existing"
+            f"{args.typed['standalone']} starts a new Ray cluster, and {args.typed['address']} uses an existing"
             " one: give only one of them"
         )
     return "local"
@@ -332,23 +375,11 @@ def _ignored_settings(args: argparse.Namespace, command: RankCommand, *, for_hea
     names = [option.name for option in options if _differs_from_default(args, option.dest)]
     if args.master_port and not command.master_port and not for_head:  # A job's launchers may have met on that port.
         names.append("--master-port")
-    rdzv_conf = rendezvous_options.parse_conf(args.rdzv_conf)
+    rdzv_conf = rendezvous_options.parse_conf(args.typed["rdzv_conf"], args.rdzv_conf)
     if for_head:
         rdzv_conf.pop("is_host", None)
     names.extend(key for key in rdzv_conf if key in rendezvous_options.IGNORED_KEYS)
     return names
-
-
-def _requested_gpu_use(args: argparse.Namespace, resources: Mapping[str, float]) -> bool | None:
-    """Return whether the GPU flags or the resources request GPUs, or None if they leave the choice open."""
-    use_gpu: bool | None = args.use_gpu
-    if use_gpu is False and resources.get("GPU"):
-        raise ConfigError(
-            f"--resources-per-worker={args.resources_per_worker}: can't reserve GPUs together with --no-use-gpu"
-        )
-    if use_gpu is None and "GPU" in resources:
-        return resources["GPU"] > 0
-    return use_gpu
 
 
 def _forwarded_options(args: argparse.Namespace) -> dict[str, Any]:
@@ -362,16 +393,22 @@ def _differs_from_default(args: argparse.Namespace, dest: str) -> bool:
     return bool(getattr(args, dest) != option.default)
 
 
-def parse_bounds(option: str, text: str) -> tuple[int, int]:
-    """Parse a value such as `4` or `2:4` into a pair `(minimum, maximum)`."""
-    parts = text.split(":")
-    if len(parts) > 2 or not all(re.fullmatch(r"\s*[+-]?\d+\s*", part) for part in parts):
-        raise ConfigError(f"{option}={text}: must be a whole number, or MIN:MAX")
-    minimum = int(parts[0])
-    maximum = int(parts[-1])
-    if not 0 < minimum <= maximum:
-        raise ConfigError(f"{option}={text}: the minimum must be > 0 and <= the maximum, got {minimum} and {maximum}")
+def parse_bounds(name: str, text: str) -> tuple[int, int]:
+    """Parse a value such as `4` or `2:4` into a pair `(minimum, maximum)`. `name` is "nnodes" or "num_workers"."""
+    first, colon, last = text.partition(":")
+    minimum = values.as_integer(first)
+    maximum = values.as_integer(last) if colon else minimum
+    if isinstance(minimum, str) or isinstance(maximum, str):
+        raise ConfigError(f"{given(name, text)}: must be a whole number, or MIN:MAX")
+    check_num_workers(name, (minimum, maximum))
     return minimum, maximum
+
+
+def _parse_world_sizes(text: str) -> tuple[int, ...]:
+    """Parse a list such as `8,16,32`, and return the distinct sizes in ascending order."""
+    sizes: set[Any] = {values.as_count(part.strip()) for part in text.split(",")}
+    check_option("world_sizes", sizes)
+    return tuple(sorted(sizes))
 
 
 def _bounds_and_workers_per_node(
@@ -382,12 +419,12 @@ def _bounds_and_workers_per_node(
     The user can specify the size as a number of workers (--num-workers), or as a number of nodes (--nnodes with
     --nproc-per-node). If the bounds are omitted, they are derived from --world-sizes.
     """
+    typed = args.typed
     if args.num_workers is not None:
         for dest in ("nnodes", "nproc_per_node"):
             if _differs_from_default(args, dest):
-                name = "--" + dest.replace("_", "-")
-                raise ConfigError(f"--num-workers={args.num_workers}: can't be used together with {name}")
-        return parse_bounds("--num-workers", args.num_workers), None
+                raise ConfigError(f"{typed['num_workers']}: can't be used together with {typed[dest]}")
+        return parse_bounds("num_workers", args.num_workers), None
 
     nnodes_is_default = isinstance(args.nnodes, DefaultText)
     if world_sizes and nnodes_is_default and isinstance(args.nproc_per_node, DefaultText):
@@ -397,17 +434,17 @@ def _bounds_and_workers_per_node(
     per_node = _parse_nproc_per_node(args.nproc_per_node)
     if world_sizes and args.standalone and len(world_sizes) > 1:
         raise ConfigError(
-            f"--world-sizes={args.world_sizes}: --standalone starts one node, on which --nproc-per-node allows only one"
-            " size; leave out --nnodes and --nproc-per-node"
+            f"{typed['world_sizes']}: {typed['standalone']} starts one node, on which {typed['nproc_per_node']} allows"
+            " only one size; leave out --nnodes and --nproc-per-node"
         )
     if world_sizes and nnodes_is_default and not args.standalone:
         return _node_bounds_for(world_sizes, per_node), per_node
 
-    minimum, maximum = parse_bounds("--nnodes", args.nnodes)
+    minimum, maximum = parse_bounds("nnodes", args.nnodes)
     if args.standalone and minimum > 1:
-        raise ConfigError(f"--standalone starts one node, but --nnodes={args.nnodes} needs at least {minimum}")
+        raise ConfigError(f"{typed['standalone']} starts one node, but {typed['nnodes']} needs at least {minimum}")
     if args.standalone and maximum > 1:
-        notes.append(f"--standalone starts one node, so the run has one node instead of --nnodes={args.nnodes}")
+        notes.append(f"{typed['standalone']} starts one node, so the run has one node instead of {typed['nnodes']}")
         maximum = 1
     return (minimum, maximum), per_node
 
@@ -421,57 +458,45 @@ def _node_bounds_for(world_sizes: tuple[int, ...], per_node: int | str) -> tuple
 
 
 def _parse_nproc_per_node(text: str) -> int | str:
-    if text in DEVICE_KEYWORDS:
-        return text
-    if not re.fullmatch(r"\s*[+-]?\d+\s*", text):
-        raise ConfigError(
-            f"Unsupported nproc_per_node value: {text}; must be a whole number, {', '.join(DEVICE_KEYWORDS)}"
-        )
-    number = int(text)
-    if number < 1:
-        raise ConfigError(f"--nproc-per-node={text}: must be at least 1")
-    return number
-
-
-def _parse_spares(text: str) -> int | str:
-    if text == "auto":
-        return text
-    if not re.fullmatch(r"\d+", text):
-        raise ConfigError(f"--spares={text}: must be a whole number, at least 0, or auto")
-    return int(text)
+    per_node = values.as_integer(text)
+    if isinstance(per_node, int):
+        check_option("workers_per_node", per_node)
+    elif per_node not in DEVICE_KEYWORDS:
+        raise ConfigError(f"{given('workers_per_node', text)}: must be a whole number, {', '.join(DEVICE_KEYWORDS)}")
+    return per_node
 
 
 def _parse_preload(args: argparse.Namespace) -> tuple[str, ...]:
     names = tuple(name.strip() for name in args.preload.split(",") if name.strip())
     invalid_names = [name for name in names if not re.fullmatch(r"[^\W\d]\w*(\.[^\W\d]\w*)*", name)]
     if invalid_names:
-        raise ConfigError(f"--preload={args.preload}: {invalid_names[0]!r} is not the name of a module")
+        raise ConfigError(f"{args.typed['preload']}: {invalid_names[0]!r} is not the name of a module")
     if names and args.no_preload:
-        raise ConfigError(f"--preload={args.preload} contradicts --no-preload: leave one of them out")
+        raise ConfigError(f"{args.typed['preload']} contradicts {args.typed['no_preload']}: leave one of them out")
     return names
 
 
-def _parse_timeouts(args: argparse.Namespace, environ: Mapping[str, str]) -> Timeouts:
-    rdzv_conf = rendezvous_options.parse_conf(args.rdzv_conf)
-    timeouts = rendezvous_options.parse_timeouts(rdzv_conf, "--rdzv-conf ")
-    if args.start_timeout is not None:
-        timeouts["start"] = values.parse_seconds("--start-timeout", args.start_timeout)
-    return Timeouts(
-        save=values.parse_seconds("--save-timeout", args.save_timeout),
-        shutdown=shutdown_seconds(args.shutdown_timeout, environ),
-        # On the command line, 0 disables hang detection. `Timeouts` uses None for that.
-        hang=values.parse_seconds_or_auto("--hang-timeout", args.hang_timeout) or None,
-        unreachable=values.parse_seconds_or_auto("--unreachable-timeout", args.unreachable_timeout),
-        **timeouts,
-    )
+def parse_timeouts(args: argparse.Namespace, environ: Mapping[str, str]) -> Timeouts:
+    """Return the timeouts of `raylaunch run`, or of `raylaunch cluster`, which has only some of the options."""
+    typed_conf = args.typed["rdzv_conf"]
+    rdzv_conf = rendezvous_options.parse_conf(typed_conf, args.rdzv_conf)
+    timeouts: dict[str, Any] = rendezvous_options.parse_timeouts(rdzv_conf, name_in(typed_conf))
+    for name in ("start", "save", "hang", "unreachable"):
+        if (text := getattr(args, f"{name}_timeout", None)) is not None:
+            timeouts[name] = values.as_number(text)
+    if timeouts.get("hang") == 0:  # On the command line, 0 disables hang detection. `Timeouts` uses None for that.
+        timeouts["hang"] = None
+    return Timeouts(shutdown=shutdown_seconds(args.shutdown_timeout, environ), **timeouts)
 
 
 def shutdown_seconds(shutdown_timeout: int | None, environ: Mapping[str, str]) -> float:
     """Return `timeouts.shutdown` for a replacement of torchrun. As in torch, the option overrides the environment."""
-    if shutdown_timeout is None:
-        name = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
-        return values.parse_seconds(name, environ[name]) if name in environ else DEFAULT_SHUTDOWN_SECONDS
-    return values.parse_seconds("--shutdown-timeout", str(shutdown_timeout))
+    name = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
+    text = environ.get(name, DEFAULT_SHUTDOWN_SECONDS) if shutdown_timeout is None else str(shutdown_timeout)
+    seconds: float = values.as_number(text)
+    if shutdown_timeout is None:  # `Timeouts` would blame the option.
+        check_seconds(f"{name}={text}", seconds)
+    return seconds
 
 
 def parse_signals(text: str) -> tuple[signal.Signals, ...]:
@@ -482,18 +507,18 @@ def parse_signals(text: str) -> tuple[signal.Signals, ...]:
             continue
         number = getattr(signal.Signals, name, None)
         if number is None:
-            raise ConfigError(f"--signals-to-handle={text}: there is no signal {name!r}")
+            raise ConfigError(f"{given('signals_to_handle', text)}: there is no signal {name!r}")
         if number in (signal.SIGKILL, signal.SIGSTOP):
-            raise ConfigError(f"--signals-to-handle={text}: {name} can't be handled by any process")
+            raise ConfigError(f"{given('signals_to_handle', text)}: {name} can't be handled by any process")
         signals.append(number)
     return tuple(signals)
 
 
 def _log_settings(args: argparse.Namespace, environ: Mapping[str, str]) -> Logs:
     logs = Logs(
-        redirects=values.parse_streams("--redirects", args.redirects),
-        tee=values.parse_streams("--tee", args.tee),
-        local_ranks_filter=values.parse_ranks("--local-ranks-filter", args.local_ranks_filter),
+        redirects=values.parse_streams(args.typed["redirects"], args.redirects),
+        tee=values.parse_streams(args.typed["tee"], args.tee),
+        local_ranks_filter=values.parse_ranks(args.typed["local_ranks_filter"], args.local_ranks_filter),
         duplicate_stdout_filters=tuple(args.duplicate_stdout_filters),
         duplicate_stderr_filters=tuple(args.duplicate_stderr_filters),
     )

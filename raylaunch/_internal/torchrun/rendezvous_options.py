@@ -14,6 +14,7 @@ from typing import Any
 
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_ids import RUN_ID
+from raylaunch._internal.options.timeouts import check_seconds
 from raylaunch._internal.text import spelling_hint
 from raylaunch._internal.torchrun import values
 
@@ -38,22 +39,21 @@ IGNORED_KEYS = (
 )
 
 
-def check_backend(backend: str) -> None:
-    """Raise `ConfigError` for a backend that the coordinator can't replace."""
+def check_backend(typed: str, backend: str) -> None:
+    """Raise `ConfigError` for a backend that the coordinator can't replace. `typed` is the user's option."""
     if backend.startswith("etcd"):
         raise ConfigError(
-            f"--rdzv-backend={backend}: etcd is not supported, because the coordinator forms the"
-            " group; leave the option out"
+            f"{typed}: etcd is not supported, because the coordinator forms the group; leave the option out"
         )
     if backend not in BACKENDS:
         raise ConfigError(
-            f"--rdzv-backend={backend}: the rendezvous backend {backend!r} is not known; c10d, static"
+            f"{typed}: the rendezvous backend {backend!r} is not known; c10d, static"
             " and ray are accepted, and mean the same here"
         )
 
 
-def parse_conf(text: str) -> dict[str, str]:
-    """Parse the value of --rdzv-conf, which has the form `KEY=VALUE,...`.
+def parse_conf(typed: str, text: str) -> dict[str, str]:
+    """Parse the value of --rdzv-conf, which has the form `KEY=VALUE,...`. `typed` is the user's option.
 
     Raises:
         ConfigError: The text is malformed or contains an unknown key. The messages follow torch's wording.
@@ -68,28 +68,29 @@ def parse_conf(text: str) -> dict[str, str]:
         key, _, value = (piece.strip() for piece in part.partition("="))
         if not key:
             raise ConfigError(
-                f"--rdzv-conf={text}: the rendezvous configuration string must be in format"
-                " <key1>=<value1>,...,<keyN>=<valueN>"
+                f"{typed}: the rendezvous configuration string must be in format <key1>=<value1>,...,<keyN>=<valueN>"
             )
         if not value:
-            raise ConfigError(f"--rdzv-conf={text}: the option '{key}' must have a value specified")
+            raise ConfigError(f"{typed}: the option '{key}' must have a value specified")
         valid_keys = (*TIMEOUT_FIELDS, *IGNORED_KEYS)
         if key not in valid_keys:
             hint = spelling_hint(key, valid_keys, plural_noun="options", cutoff=0.6)
-            raise ConfigError(f"--rdzv-conf={text}: there is no option {key!r}; {hint}")
+            raise ConfigError(f"{typed}: there is no option {key!r}; {hint}")
         conf[key] = value
     return conf
 
 
-def parse_timeouts(conf: Mapping[str, Any], error_prefix: str) -> dict[str, float]:
+def parse_timeouts(conf: Mapping[str, Any], name: str) -> dict[str, float]:
     """Return the timeouts in a rendezvous configuration, as keyword arguments for `Timeouts`.
 
-    In an error message, `error_prefix` precedes the name of the invalid key.
+    In an error message, `name`, which is the name of the option, precedes the invalid key.
     """
     timeouts = {}
     for key, field_name in TIMEOUT_FIELDS.items():
         if key in conf:
-            timeouts[field_name] = values.parse_seconds(f"{error_prefix}{key}", str(conf[key]))
+            timeouts[field_name] = values.as_number(str(conf[key]))
+            # `Timeouts` would accept "auto", and wouldn't see a key that another key overrides.
+            check_seconds(f"{name} {key}={conf[key]}", timeouts[field_name])
     return timeouts
 
 

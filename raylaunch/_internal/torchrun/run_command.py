@@ -88,21 +88,22 @@ def _run_and_show_errors(arguments: Sequence[str], prog: str, *, launch_style: b
         require_utf8([*arguments, checked_working_directory()])
         args = parse(arguments, prog=prog, launch_style=launch_style)
         run_plan = plan(args, os.environ, checked_working_directory(), for_head=for_head)
-        if not for_head:
-            run_plan = choose_cluster(args, run_plan, log)
-        config = None
-        if for_head or not has_cluster(run_plan):
-            config = None if for_head else forkserver_config(run_plan)
-            driver = launcher_command(arguments, prog, launch_style=launch_style, for_head=True)
-            job = job_for_run(args, run_plan, os.environ, driver)
-            if job is not None and not for_head:
-                check_before_start(run_plan)
-                return take_part(replace(job, forkserver_config=config), log)
-            if job is not None:
-                run_plan = plan_for_head(run_plan, job)
-        run_plan = with_logs_specs(run_plan)
-        with early_forkserver(config):
-            _launch(run_plan, log)
+        with run_plan.spellings.applied():
+            if not for_head:
+                run_plan = choose_cluster(args, run_plan, log)
+            config = None
+            if for_head or not has_cluster(run_plan):
+                config = None if for_head else forkserver_config(run_plan)
+                driver = launcher_command(arguments, prog, launch_style=launch_style, for_head=True)
+                job = job_for_run(args, run_plan, os.environ, driver)
+                if job is not None and not for_head:
+                    check_before_start(run_plan)
+                    return take_part(replace(job, forkserver_config=config), log)
+                if job is not None:
+                    run_plan = plan_for_head(run_plan, job)
+            run_plan = with_logs_specs(run_plan)
+            with early_forkserver(config):
+                _launch(run_plan, log)
     except (ConfigError, ConnectionError) as error:
         log(f"error: {error}")
         return exit_code(error)

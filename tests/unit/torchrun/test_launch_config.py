@@ -164,14 +164,6 @@ def test_this_python_as_a_program_is_forked(args, entry, target, rest):
     assert (command.entry, command.target, command.args) == (entry, target, rest)
 
 
-@pytest.mark.parametrize(
-    "changes", [{"min_nodes": 0}, {"min_nodes": 3}, {"nproc_per_node": 0}, {"nproc_per_node": "2"}, {"min_nodes": None}]
-)
-def test_a_config_that_cannot_work_is_refused(changes):
-    with pytest.raises(ConfigError, match=r"min_nodes=.*max_nodes=.*nproc_per_node="):
-        plan_from_config(config(**changes), train, ())
-
-
 def test_a_gpu_in_the_resources_is_refused_without_use_gpu():
     with pytest.raises(ConfigError, match=r"resources_per_worker=.*use_gpu=False"):
         plan_from_config(config(use_gpu=False, resources_per_worker={"GPU": 1}), train, ())

@@ -162,12 +162,12 @@ def test_the_programs_own_options_are_its_own():
         ("", "required: PROGRAM"),
         ("--nnodes 2", "required: PROGRAM"),
         ("--nnodes", "--nnodes: expected one argument"),
-        ("--max-restarts three train.py", "invalid int value: 'three'"),
-        ("--max-restarts=1.5 train.py", "invalid int value: '1.5'"),
-        ("--monitor-interval soon train.py", "invalid float value: 'soon'"),
-        ("--node-rank x train.py", "invalid int value: 'x'"),
-        ("--master-port x train.py", "invalid int value: 'x'"),
-        ("--shutdown-timeout 1s train.py", "invalid int value: '1s'"),
+        ("--max-restarts three train.py", "=three: must be a whole number"),
+        ("--max-restarts=1.5 train.py", "=1.5: must be a whole number"),
+        ("--monitor-interval soon train.py", "=soon: must be a number"),
+        ("--node-rank x train.py", "=x: must be a whole number"),
+        ("--master-port x train.py", "=x: must be a whole number"),
+        ("--shutdown-timeout 1s train.py", "=1s: must be a whole number"),
         ("--start-method thread train.py", "invalid choice: 'thread'"),
         ("--numa-binding core train.py", "invalid choice: 'core'"),
         ("--n 2 train.py", "ambiguous option: --n could match"),
@@ -186,9 +186,9 @@ def test_what_is_malformed_is_refused_with_code_2(line, message, capsys):
 @pytest.mark.parametrize(
     ("variable", "value", "message"),
     [
-        ("PET_STANDALONE", "yes", "PET_STANDALONE='yes': must be 0 or 1"),
-        ("PET_START_METHOD", "thread", "PET_START_METHOD='thread': ... spawn, fork, forkserver"),
-        ("PET_MAX_RESTARTS", "many", "invalid int value: 'many'"),
+        ("PET_STANDALONE", "yes", "PET_STANDALONE=yes: ... 0, 1"),
+        ("PET_START_METHOD", "thread", "PET_START_METHOD=thread: ... spawn, fork, forkserver"),
+        ("PET_MAX_RESTARTS", "many", "PET_MAX_RESTARTS=many: must be a whole number"),
     ],
 )
 def test_a_malformed_variable_is_refused_by_name(variable, value, message, monkeypatch, capsys):

@@ -24,6 +24,7 @@ import psutil
 
 from raylaunch._internal.core.coordinator.journal import ray_session_prefixes
 from raylaunch._internal.core.system import own_ray, shared_folders
+from raylaunch._internal.options.spellings import name_in, spelled
 
 NO_CLUSTER = "no Ray cluster of yours runs on this machine"
 #: Ray 2.60 gives the entry point of a submitted job this variable, with the job's metadata and its runtime_env.
@@ -137,7 +138,7 @@ def requested_address(address: str | None) -> tuple[str, str]:
     """
     if address in (None, "", "auto") and os.environ.get("RAY_ADDRESS"):
         return "RAY_ADDRESS", os.environ["RAY_ADDRESS"]
-    return "--address", address or ""
+    return name_in(spelled("address", "--address")), address or ""
 
 
 def cluster_to_join(*, below: str | None) -> str:

@@ -31,6 +31,7 @@ from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.node_names import matching_exclusion
 from raylaunch._internal.options.resources import count_fitting, describe_resources
 from raylaunch._internal.options.run_spec import RunSpec
+from raylaunch._internal.options.spellings import given
 from raylaunch._internal.private_apis import ray_private
 from raylaunch._internal.text import short_id
 
@@ -123,8 +124,8 @@ def check_topology_label(spec: RunSpec) -> None:
     suggestions = difflib.get_close_matches(spec.topology_label, names, n=1, cutoff=0.8)
     hint = f"did you mean {suggestions[0]!r}?" if suggestions else f"their labels are {', '.join(names)}."
     raise ConfigError(
-        f"topology_label={spec.topology_label!r}: no node of the cluster has this label; {hint} To set it, use"
-        f" `ray start --labels={shlex.quote(spec.topology_label)}=VALUE`"
+        f"{given('topology_label', spec.topology_label)}: no node of the cluster has this label; {hint} To set it,"
+        f" use `ray start --labels={shlex.quote(spec.topology_label)}=VALUE`"
     )
 
 

@@ -79,6 +79,7 @@ from raylaunch._internal.failures.signals import signal_name
 from raylaunch._internal.options import timeouts as timeouts_module
 from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.options.run_spec import RunSpec, plain
+from raylaunch._internal.options.spellings import given
 from raylaunch._internal.options.timeouts import DEFAULT_SAVE_SECONDS, StopLimits, Timeouts
 from raylaunch._internal.private_apis import ray_private
 from raylaunch._result import RunResult
@@ -406,8 +407,9 @@ def check_with_ray(options: Options, *, plugins: tuple[str, ...]) -> None:
     try:
         validate_placement_group([spec.bundle_resources], spec.placement_strategy, bundle_label_selector=labels)
     except Exception as error:
-        arguments = f"label_selector={spec.label_selector!r}, resources_per_worker={spec.resources_per_worker!r}"
-        raise ConfigError(f"{arguments}: Ray refuses them: {error}") from error
+        names = [name for name in ("label_selector", "resources_per_worker") if getattr(options, name)]
+        arguments = ", ".join(given(name, getattr(options, name)) for name in names)
+        raise ConfigError(f"{arguments}: Ray refuses this: {error}") from error
 
     runtime_env = with_string_paths(options.runtime_env)
 
@@ -419,7 +421,7 @@ def check_with_ray(options: Options, *, plugins: tuple[str, ...]) -> None:
         message = without_values(str(error), variables.values() if isinstance(variables, dict) else [variables])
         if variables and isinstance(variables, dict):
             runtime_env["env_vars"] = {name: type(value) for name, value in variables.items()}
-        raise ConfigError(f"runtime_env={runtime_env!r}: Ray refuses it: {message}") from None
+        raise ConfigError(f"{given('runtime_env', runtime_env)}: Ray refuses it: {message}") from None
 
 
 def warn_of_misspelt_keys(runtime_env: Mapping[str, Any]) -> None:
