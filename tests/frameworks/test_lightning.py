@@ -674,6 +674,23 @@ def test_the_last_checkpoint_reaches_a_mounted_bucket_after_an_outage(
     assert resumed_steps(trainings, "Model", tmp_path) == []
 
 
+@pytest.mark.parametrize("method", ["info", "cat_file"])
+def test_an_outage_does_not_make_the_same_checkpoint_look_like_a_new_choice(tmp_path, monkeypatch, method):
+    from raylaunch.integrations.lightning._files import identify_request
+
+    def fail(*_, **__):
+        raise OSError(errno.EIO, "Input/output error")
+
+    checkpoint = tmp_path / "start.ckpt"
+    checkpoint.write_bytes(b"weights")
+    assert "digest" in identify_request(checkpoint, step=3)
+    for path in (tmp_path, tmp_path / "missing.ckpt", "plugin://start.ckpt"):
+        assert identify_request(path, step=3) == f"step 3 in {path}"
+    monkeypatch.setattr(LocalFileSystem, method, fail)
+    with pytest.raises(OSError, match="Input/output error"):
+        identify_request(checkpoint, step=3)
+
+
 def test_progress_from_an_early_checkpoint_is_read():
     """An added parameter group with a tensor as its rate is pickled with the earlier name of `_format.py`."""
     import torch

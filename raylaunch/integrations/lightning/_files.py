@@ -48,9 +48,11 @@ def identify_request(user_path: Any, *, step: int) -> str | None:
     """
     if not user_path:
         return None
-    with contextlib.suppress(OSError, ValueError):
+    # Only a CheckpointIO may know the protocol, or have the credentials. Other errors are raised, because they may not
+    # last. The same checkpoint would then have two texts, and a requeued job would abandon its progress.
+    with contextlib.suppress(PermissionError, ValueError):
         filesystem, path = url_to_fs(str(user_path))
-        if filesystem.isfile(path):
+        if exists(str(user_path)) and filesystem.isfile(path):
             return f"step {step} with the digest {zlib.crc32(filesystem.cat_file(path, start=-_DIGEST_BYTES))}"
     return f"step {step} in {absolute_url(user_path)}"
 
