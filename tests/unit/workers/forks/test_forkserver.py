@@ -128,6 +128,7 @@ class Node:
 
     def order(self, text, *args, entry=Entry.SCRIPT, env=None, fresh=False, target=None):
         self.orders += 1
+        self.exit_record.write_bytes(b"")  # A real worker has only one rank, but these ranks share a record.
         script = self.folder / f"script{self.orders}.py"
         script.write_text(textwrap.dedent(text))
         out, err = (self.folder / f"{self.orders}.{name}" for name in ("out", "err"))
@@ -412,8 +413,8 @@ def test_a_rank_leads_its_own_session(node):
     pid, session, stdin, descriptors = json.loads(out)
     assert pid == session
     assert stdin == "/dev/null"
-    # 3: of listdir; 100: the crash dump; 101: identifies forks; 102: for stacks
-    assert set(descriptors) == {"0", "1", "2", "3", "100", "101", "102"}
+    # 3: of listdir; 100: the exit record; 101: for stacks
+    assert set(descriptors) == {"0", "1", "2", "3", "100", "101"}
     for client in clients:
         client.close()
 
