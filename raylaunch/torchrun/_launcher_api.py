@@ -29,6 +29,7 @@ from raylaunch._internal.failures.errors import PlacementTimeoutError, RunFailed
 from raylaunch._internal.options.checks import (
     check_boolean,
     check_integer,
+    must,
     or_auto,
     refuse_other_accelerators,
     require_linux,
@@ -291,6 +292,8 @@ def _plan(config: torch_api.LaunchConfig, entrypoint: Entrypoint, args: Sequence
         has_name = hasattr(entrypoint, "__qualname__")
         command = with_identity(command, function_args=args if has_name else [entrypoint, *args])
 
+    signals = _field_value(config, "signals_to_handle")
+    must("be a string, such as 'SIGTERM,SIGINT'", lambda value: isinstance(value, str))("signals_to_handle", signals)
     forwarded_options = {name: _field_value(config, name) for name in _FORWARDED_FIELDS}
     options = provisional_options(
         bounds,
@@ -309,7 +312,7 @@ def _plan(config: torch_api.LaunchConfig, entrypoint: Entrypoint, args: Sequence
         logs=apply_stream_settings(config.logs_specs, logs),
         run_id=run_id,
         max_restarts=config.max_restarts,
-        signals=parse_signals(_field_value(config, "signals_to_handle")),
+        signals=parse_signals(signals),
         event_log_handler=config.event_log_handler,
         notes=logs_specs_warnings(config.logs_specs, "logs_specs"),
         spellings=_spellings(config),

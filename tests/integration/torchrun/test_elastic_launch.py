@@ -179,5 +179,5 @@ def test_a_signal_becomes_torchs_exception(config, tmp_path):
 
 @pytest.mark.nightly
 def test_an_unknown_handler_is_refused_at_once(config):
-    with pytest.raises(ValueError, match="--event-log-handler="):
+    with pytest.raises(ValueError, match="event_log_handler="):
         elastic_launch(config(event_log_handler="unknown"), int)()

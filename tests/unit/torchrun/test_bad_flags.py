@@ -168,6 +168,7 @@ def test_the_other_commands_name_the_flag_too(flag, capsys):
         *({"min_nodes": 0}, {"min_nodes": 3}, {"min_nodes": None}, {"nproc_per_node": 0}, {"nproc_per_node": "2"}),
         *({"nproc_per_node": 10**9}, {"max_restarts": -2}, {"spares": -1}, {"signals_to_handle": "SIGFOO"}),
         *({"save_timeout": -1}, {"unreachable_timeout": 0}, {"shutdown_timeout": 10**9}, {"rdzv_timeout": -2}),
+        {"signals_to_handle": None},
     ],
     ids=str,
 )

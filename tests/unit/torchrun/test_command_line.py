@@ -40,7 +40,7 @@ def test_a_missing_cluster_is_named(monkeypatch, capsys):
 def test_a_line_that_ray_would_refuse_starts_no_ray(capsys):
     assert main(["--standalone", "--label-selector", "zone=in(", "train.py"]) == 2
     errors = capsys.readouterr().err
-    assert "label_selector={'zone': 'in('}" in errors
+    assert "--label-selector=zone=in(: " in errors
     assert "without effect" not in errors
 
 
