@@ -17,9 +17,8 @@ from raylaunch.state._checkpoints.room import require_room_for_program
 from raylaunch.state._checkpoints.root import is_outage
 from raylaunch.state._checkpoints.urls import describe_error, without_password
 from raylaunch.state._entries.settings import check_changes, find_changes
-from raylaunch.state._loop import PEER_TIMEOUT
 from raylaunch.state._pacing import FallbackTimer, SaveInterval
-from raylaunch.state._peers import GROUP_TIMEOUT, PeerGroup
+from raylaunch.state._peers import GROUP_TIMEOUT, PEER_TIMEOUT, PeerGroup
 from raylaunch.state._run_link import is_restart
 from raylaunch.state._saver import REPEAT_SECONDS
 from raylaunch.state._schedule import Schedule

@@ -26,6 +26,9 @@ from raylaunch.state._messages import LONG_WAIT_SECONDS
 T = TypeVar("T")
 #: The timeout of a collective, in seconds. It is long because peers may be saving. A dead peer causes an error at once.
 GROUP_TIMEOUT = 86_400.0
+#: How long a rank waits for the other ranks to break out of the loop or to call `save`, in seconds. This leaves enough
+#: time for one rank to write a log or a small model first.
+PEER_TIMEOUT = 120.0
 
 #: The message tag of `exchange_step`. It is far above the tags of snapshot transfers, which count up from 0.
 _EXCHANGE_TAG = 1 << 30

@@ -41,11 +41,10 @@ from raylaunch.state._entries.loaders import move_global_loaders
 from raylaunch.state._entries.objects import is_stateful
 from raylaunch.state._format import DataOrder
 from raylaunch.state._loader import Loader
-from raylaunch.state._loop import PEER_TIMEOUT
 from raylaunch.state._loop.iteration import TrainingLoop
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages, announce_long_wait
 from raylaunch.state._pacing import SAVE_INTERVAL_SECONDS
-from raylaunch.state._peers import PeerGroup, require_descriptors
+from raylaunch.state._peers import PEER_TIMEOUT, PeerGroup, require_descriptors
 from raylaunch.state._retention import Checkpoint
 from raylaunch.state._run_link import RunLink, is_restart, refuse_relative_path_on_own_disk
 from raylaunch.state._saver import Saver

@@ -38,7 +38,3 @@ Each file uses only the files below it. The objects form no reference cycle, so 
     status.py      records where the loop is
     unwinding.py   tells a `break` from an exception
 """
-
-#: How long a rank waits for the other ranks to break out of the loop or to call `save`, in seconds. This leaves enough
-#: time for one rank to write a log or a small model first.
-PEER_TIMEOUT = 120.0
