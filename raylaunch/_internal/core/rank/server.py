@@ -1,7 +1,8 @@
 """The rank's server, which answers its node's requests in hidden threads. `protocol/rank_link.py` has the protocol.
 
 Between requests, the server's only thread sleeps, so it doesn't slow down training. That thread carries out the request
-to exit itself, and starts a new thread for any other request. An exit therefore never waits behind another request.
+to exit itself, and starts a new thread for any other request. An exit therefore waits behind another request only if
+no thread can be started.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ def start_server(exit_record: Path, handlers: Mapping[Request, Handler], *, on_e
 def _remove_socket(path: Path, pid: int) -> None:
     """Tell clients that the rank is exiting rather than stuck."""
     if os.getpid() == pid:  # Forked children inherit this exit handler.
-        path.unlink(missing_ok=True)
+        with contextlib.suppress(OSError):  # The file may be gone, or the program may have changed its user.
+            path.unlink()
 
 
 def _serve(
@@ -56,7 +58,7 @@ def _serve(
                 try:
                     start_hidden_thread(_answer, handlers, name, descriptors[0], arguments)
                 except RuntimeError:  # The process may have no more threads, or the interpreter is shutting down.
-                    os.close(descriptors[0])
+                    _answer(handlers, name, descriptors[0], arguments)  # Without an answer, a hang would go unnoticed.
     server.detach()
 
 

@@ -10,7 +10,7 @@ import pytest
 from raylaunch import Ending, EndKind
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.exit_record import REPLACED, Recorded
-from raylaunch._internal.core.protocol.rank_link import Request, connect_to_rank, remove_worker_files
+from raylaunch._internal.core.protocol.rank_link import Request, connect_to_rank, remove_worker_files, socket_path
 from raylaunch._internal.plugins.hangs.messages import inspect_rank
 
 START = """
@@ -98,3 +98,19 @@ def test_a_program_may_close_all_descriptors_and_reuse_their_numbers(tmp_path):
         inspect_rank(process.pid, record)  # The server wakes up, and finds another file under its number.
         assert process.communicate("\n")[0] == "MainThread\n"
         assert process.returncode == 0
+
+
+def test_a_rank_that_can_start_no_thread_is_inspected_and_still_exits(tmp_path):
+    setup = "threading.stack_size(2**60)"  # No address space has room for such a stack.
+    with started_rank(tmp_path, setup=setup) as (process, record), connect_to_rank(record) as rank:
+        assert "<module>" in inspect_rank(process.pid, record).threads
+        rank.request_exit()
+        assert process.wait(60) == 1
+
+
+def test_a_rank_that_cannot_remove_its_socket_exits_silently(tmp_path, capfd):
+    with started_rank(tmp_path) as (process, record):
+        socket_path(record).unlink()
+        socket_path(record).mkdir()  # Unlike a lack of permission, this also stops root.
+        assert process.communicate("\n")[0] == "MainThread\n"
+    assert capfd.readouterr().err == ""
