@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import pickle
 import tempfile
-from collections.abc import Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -26,7 +26,7 @@ from raylaunch.state._format import Structure
 from raylaunch.state._messages import Messages
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._snapshots.memory import NoMemoryError, require_memory
-from raylaunch.state._tensors import Chunk, digest_all, local_shard, memory_key, raw_bytes, text_digest
+from raylaunch.state._tensors import PLAIN_TYPES, Chunk, digest_all, local_shard, memory_key, raw_bytes, text_digest
 
 
 class EntryBackup:
@@ -40,6 +40,7 @@ class EntryBackup:
         digests = _digests(traversal)
         self._fingerprints = _fingerprints(traversal, digests)
         self._forms = _forms(traversal)
+        self._addresses = set(map(_address, filter(_has_memory, (traversal.mutable | traversal.tensors).values())))
         self._requires_grad = {key: tensor.requires_grad for key, tensor in traversal.trainable.items()}
         self._definitions = traversal.definitions
         structure = Structure(
@@ -67,8 +68,11 @@ class EntryBackup:
         self._copies = _copy(own_chunks, local_world_size=local_world_size)
 
     @garbage_collector_paused()
-    def undo_changes(self, messages: Messages) -> None:
-        """Load the copy into the entries that have changed. An object that has replaced another one keeps its place."""
+    def undo_changes(self, messages: Messages) -> list[Loan]:
+        """Load the copy into the entries that have changed. An object that has replaced another one keeps its place.
+
+        The caller must pass the result to `end_loans` after each step of this epoch.
+        """
         contents = self._contents
         traversal = contents.traverse_afresh()
         for key in self._requires_grad.keys() & traversal.trainable.keys():
@@ -77,10 +81,20 @@ class EntryBackup:
         # A `load_state_dict` may be a collective, so all ranks load the same entries.
         names = set[str]().union(*self._peers.gather({name for name, _ in self._fingerprints - fingerprints}))
         if not names:
-            return
+            return []
 
         forms = _forms(traversal)
-        traversal.mutable = {key: item for key, item in traversal.mutable.items() if forms[key] == self._forms.get(key)}
+        traversal.mutable = {
+            key: item
+            for key, item in traversal.mutable.items()
+            if forms[key] == self._forms.get(key) and _is_writable(item)
+        }
+        found = _find(contents.entries | contents.per_rank, _has_memory)
+        loans = [
+            Loan(value)
+            for key, value in found.items()
+            if key in traversal.mutable and _address(value) not in self._addresses
+        ]
         # With these settings, a buffer regains its shape and dtype.
         structure = replace(_tree.loads(self._structure, self._definitions), settings=traversal.buffer_layouts())
         try:
@@ -98,6 +112,7 @@ class EntryBackup:
         else:
             self._fill(restoration.targets)
             restoration.apply(contents.entries, contents.per_rank)
+        return loans
 
     @torch.no_grad()
     def _fill(self, targets: Mapping[str, torch.Tensor]) -> None:
@@ -116,26 +131,55 @@ class EntryBackup:
                 targets[key].copy_(values)
 
 
+class Loan:
+    """A tensor or an array that the replay has put into an entry, and that then receives the entry's saved value.
+
+    The steps may update it in place, so it must hold that value. But it may also be the program's constant, such as an
+    initial hidden state, which later epochs assign again. So it regains its own value once a step has replaced it.
+    """
+
+    def __init__(self, value: Any) -> None:
+        self._value = value
+        self._memory = value if is_array(value) else value.detach()  # Loading another shape assigns to `data`.
+        self._own_values = value.copy() if is_array(value) else self._memory.to("cpu", copy=True)
+
+    def end_unless_among(self, addresses: set[int]) -> bool:
+        """Give the object its own value back if its memory has none of these addresses, and return whether it did."""
+        if _address(self._value) in addresses:
+            return False
+        if is_array(self._value):
+            restore_value(self._value, self._own_values)
+        else:
+            self._value.data = self._memory.copy_(self._own_values)
+        return True
+
+
+def end_loans(loans: list[Loan], entries: Mapping[str, Any]) -> list[Loan]:
+    """End the loans whose memory has left the entries, and return the others."""
+    addresses = set(map(_address, _find(entries, _has_memory).values()))
+    return [loan for loan in loans if not loan.end_unless_among(addresses)]
+
+
 def get_entry_generators(entries: Mapping[str, Any]) -> dict[str, bytes]:
     """Return a pickled copy of each random generator in the entries, by key."""
-    return {key: pickle.dumps(generator) for key, generator in _find_generators(entries).items()}
+    return {key: pickle.dumps(generator) for key, generator in _find(entries, is_random_generator).items()}
 
 
 def set_entry_generators(entries: Mapping[str, Any], copies: Mapping[str, bytes]) -> None:
-    for key, generator in _find_generators(entries).items():
+    for key, generator in _find(entries, is_random_generator).items():
         if key in copies:
             restore_value(generator, pickle.loads(copies[key]))  # noqa: S301 - checkpoints are trusted
 
 
-def _find_generators(entries: Mapping[str, Any]) -> dict[str, Any]:
+def _find(entries: Mapping[str, Any], is_wanted: Callable[[Any], bool]) -> dict[str, Any]:
     """Search the containers. Unlike a traversal, this calls no `state_dict`, so it is cheap enough for each epoch."""
-    generators = {}
+    found = {}
     seen_ids = set()
     pending = list(entries.items())
     while pending:
         key, value = pending.pop()
-        if is_random_generator(value):
-            generators[key] = value
+        if is_wanted(value):
+            found[key] = value
         elif _tree.is_container(value) and not objects.is_stateful(value) and id(value) not in seen_ids:
             seen_ids.add(id(value))
             items = _tree.items_of(value)
@@ -143,7 +187,25 @@ def _find_generators(entries: Mapping[str, Any]) -> dict[str, Any]:
             for name, child in (*pairs, *_tree.attributes_of(value).items()):
                 if type(child) not in _tree.SCALAR_TYPES:
                     pending.append((f"{key}.{name}", child))
-    return generators
+    return found
+
+
+def _has_memory(value: Any) -> bool:
+    return is_array(value) or (type(value) in PLAIN_TYPES and value.layout is torch.strided)
+
+
+def _address(value: Any) -> int:
+    """Return a number that is equal for all views of a tensor or an array."""
+    if is_array(value):
+        return id(value if value.base is None else value.base)
+    return int(value.untyped_storage().data_ptr())
+
+
+def _is_writable(value: Any) -> bool:
+    if not isinstance(value, torch.Tensor):
+        return not is_array(value) or bool(value.flags.writeable)
+    # The elements of an expanded tensor share their memory.
+    return all(size < 2 or stride for size, stride in zip(value.shape, value.stride(), strict=True))
 
 
 def _chunks(traversal: EntryTraversal) -> list[Chunk]:

@@ -12,7 +12,7 @@ from raylaunch.state._entries.generators import (
     reseed_generators,
     set_generator_states,
 )
-from raylaunch.state._entries.replay import EntryBackup, get_entry_generators, set_entry_generators
+from raylaunch.state._entries.replay import EntryBackup, Loan, end_loans, get_entry_generators, set_entry_generators
 from raylaunch.state._format import NO_LOOP, Structure
 from raylaunch.state._loop.status import LoopStatus
 from raylaunch.state._messages import Messages
@@ -41,6 +41,7 @@ class Replay:
             status.position = replace(status.position, epoch_generators=None)
         #: While an epoch's prologue is replayed, this holds the global generators and the entries from before that.
         self._before_replay: tuple[dict[str, Any], EntryBackup] | None = None
+        self._loans: list[Loan] = []
 
     def restore_generators(self) -> None:
         if self._saved_generators is None:
@@ -54,6 +55,8 @@ class Replay:
         """Record the generators of a new epoch. After a resume in the middle of an epoch, return to that record."""
         contents = self._contents
         position = self._status.position
+        self.finish_step()  # A `break` may have ended the previous epoch's last step.
+        self._loans = []
         if not position.samples:
             self._status.position = replace(
                 position,
@@ -75,5 +78,10 @@ class Replay:
             return
         generators, backup = self._before_replay
         self._before_replay = None
-        backup.undo_changes(messages)
+        self._loans = backup.undo_changes(messages)
         set_generator_states(generators)
+
+    def finish_step(self) -> None:
+        """After a replay, give back the tensors and arrays that this step has replaced in the entries."""
+        if self._loans:
+            self._loans = end_loans(self._loans, self._contents.entries | self._contents.per_rank)

@@ -1,6 +1,7 @@
 """The code above an epoch's inner loop takes effect once, although a resume within the epoch runs it again."""
 
 import contextlib
+import copy
 import random
 
 import numpy as np
@@ -108,6 +109,43 @@ def test_two_resumes_in_an_epoch_give_the_weights_of_an_undisturbed_run(tmp_path
     train(tmp_path, prologue, pause_at=4)
     train(tmp_path, prologue, pause_at=6)
     assert train(tmp_path, prologue) == train(None, prologue)
+
+
+def from_inference(initial):
+    with torch.inference_mode():
+        return initial.clone()
+
+
+@pytest.mark.parametrize(
+    ("initial", "reset", "advance"),
+    [
+        pytest.param(torch.ones(2), lambda initial: initial, lambda value: value * 2, id="constant"),
+        pytest.param(torch.ones(3, 2), lambda initial: initial[1], lambda value: value * 2, id="row"),
+        pytest.param(torch.ones(1), lambda initial: initial, lambda value: value.repeat(2), id="growing"),
+        pytest.param(torch.ones(1), lambda initial: initial.expand(2), lambda value: value * 2, id="expanded"),
+        pytest.param(torch.ones(2), from_inference, lambda value: value * 2, id="inference"),
+        pytest.param(torch.ones(2), torch.clone, lambda value: value.mul_(2).view(2), id="in place"),
+        pytest.param(np.ones(2), lambda initial: initial, lambda value: value * 2, id="array"),
+        pytest.param(np.ones(1), lambda initial: np.broadcast_to(initial, 2), lambda value: value * 2, id="read-only"),
+    ],
+)
+def test_each_epoch_begins_with_the_value_that_the_program_assigns(tmp_path, initial, reset, advance):
+    def run(path, pause_at=None):
+        constant = copy.deepcopy(initial)
+        entries = {"hidden": None, "sums": []}
+        with contextlib.suppress(raylaunch.PlannedExit), raylaunch.State(entries, path=path) as state:
+            loader = state.loader(range(3), 1)
+            for _ in state.epochs(2):
+                state["hidden"] = reset(constant)
+                for _ in loader:
+                    state["hidden"] = advance(state["hidden"])
+                    state["sums"].append(float(state["hidden"].sum()))
+                    if state.step == pause_at:
+                        state.pause()
+            return state["sums"]
+
+    run(tmp_path, pause_at=1)
+    assert run(tmp_path) == run(None)
 
 
 def test_a_node_without_free_memory_keeps_the_copy_in_a_file(tmp_path, monkeypatch):
