@@ -37,3 +37,9 @@ ray_private.set_auth_mode(None)
 assert "RAY_AUTH_MODE" not in os.environ
 """
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_a_release_that_has_moved_the_class_of_shards_causes_only_a_warning(monkeypatch, caplog):
+    monkeypatch.setitem(sys.modules, "ray.data._internal.iterator.stream_split_iterator", None)
+    ray_private.stop_reading([])
+    assert "can't stop Ray Data gracefully" in caplog.text

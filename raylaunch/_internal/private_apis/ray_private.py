@@ -425,15 +425,15 @@ class ClusterStore:
 # -- Ray Data --------------------------------------------------------------------------------------------------------
 
 
-@_optional_feature("stop Ray Data gracefully")
 def is_within_epoch(shard: Any) -> bool:
     """Return whether this process has begun to iterate a `streaming_split` shard, and hasn't ended or left that loop.
 
-    The result is False with a release of Ray that doesn't record this fact, as 2.60 does.
+    The result is False with a release of Ray that, unlike 2.60, doesn't record this fact.
     """
     return getattr(shard, "_active_epoch", None) is not None
 
 
+@_optional_feature("stop Ray Data gracefully")
 def stop_reading(shards: list[Any]) -> None:
     """Shut down the Ray Data executors that feed these `streaming_split` shards, as Ray Train does.
 
