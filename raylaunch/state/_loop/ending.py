@@ -13,7 +13,6 @@ from raylaunch.state._loop.agreement import require_same_step
 from raylaunch.state._loop.checks import StepChecks
 from raylaunch.state._loop.counter import StepCounter
 from raylaunch.state._loop.loaders import Loaders
-from raylaunch.state._loop.replay import Replay
 from raylaunch.state._loop.saving import PAUSE_ADVICE, Saving
 from raylaunch.state._loop.status import EpochSection, LoopPhase, LoopStatus
 from raylaunch.state._messages import Messages
@@ -34,7 +33,6 @@ class Ending:
         counter: StepCounter,
         checks: StepChecks,
         loaders: Loaders,
-        replay: Replay,
         saver: Saver,
         peers: PeerGroup,
         messages: Messages,
@@ -46,7 +44,6 @@ class Ending:
         self._counter = counter
         self._checks = checks
         self._loaders = loaders
-        self._replay = replay
         self._saver = saver
         self._peers = peers
         self._messages = messages
@@ -134,7 +131,6 @@ class Ending:
         if self._status.kind == "epochs" and self._status.epoch_section is not EpochSection.PROLOGUE:
             self._loaders.finish_epoch()
         require_same_step("leave the loop", status=self._status, peers=self._peers, timeout=timeout)
-        self._replay.end_prologue(self._messages)  # The program may have left a replayed prologue.
         if self._saving.is_pausing:
             self._messages.warn(
                 "after a break, the resume may not be exact: the last step counts only if an optimizer has stepped, and"

@@ -108,7 +108,6 @@ class TrainingLoop:
             counter=self._counter,
             checks=self.checks,
             loaders=self.loaders,
-            replay=self._replay,
             saver=saver,
             peers=peers,
             messages=messages,

@@ -229,3 +229,21 @@ def test_the_ranks_undo_their_changes_together(cluster, tmp_path, kind):
     results = cluster.run("aa", lambda: train_on_ranks(tmp_path, kind), agents=False)
     assert [weight for weight, _ in results] == [weight for weight, _ in expected]
     assert results[0][1] == 2
+
+
+def test_closing_keeps_the_changes_after_a_break_in_a_replayed_prologue(tmp_path):
+    def run(*, is_out_of_time):
+        weight = torch.zeros(())
+        with contextlib.suppress(raylaunch.PlannedExit), raylaunch.State({"weight": weight}, path=tmp_path) as state:
+            loader = state.loader(torch.ones(8), 2)
+            for _ in state.epochs(2):
+                if is_out_of_time:
+                    break
+                for _ in loader:
+                    weight += 1
+                    state.pause()
+            weight.fill_(-1)  # A program may load its best weights here.
+        return weight.item()
+
+    assert run(is_out_of_time=False) == 1
+    assert run(is_out_of_time=True) == -1
