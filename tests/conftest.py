@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -80,6 +81,14 @@ def _without_gpus() -> Iterator[None]:
     """
     with environment({"CUDA_VISIBLE_DEVICES": "" if gpu_uuids() else None}):
         yield
+
+
+@pytest.fixture(autouse=True)
+def _without_late_warnings() -> None:
+    """Keep an abandoned State of an earlier test from warning in this test, when the garbage collector frees it."""
+    for finalizer, entry in weakref.finalize._registry.copy().items():
+        if getattr(entry.func, "__name__", "") == "_warn_about_unsaved_steps":
+            finalizer.detach()
 
 
 @pytest.fixture
