@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 
 import pytest
 
@@ -27,7 +28,7 @@ def test_two_signals_at_once_are_one_request(monkeypatch):
         with pytest.raises(SignalExit):
             os.kill(os.getpid(), signal.SIGTERM)
         os.kill(os.getpid(), signal.SIGTERM)
-        monkeypatch.setattr(signals, "DEBOUNCE_SECONDS", 0.0)
+        monkeypatch.setattr(time, "monotonic", lambda now=time.monotonic: now() + signals.DEBOUNCE_SECONDS)
         with pytest.raises(SignalExit):
             os.kill(os.getpid(), signal.SIGTERM)
 
