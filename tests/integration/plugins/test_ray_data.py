@@ -205,7 +205,8 @@ def test_reading_goes_on_with_fewer_ranks_after_a_drain(changing_nodes, start, t
             while True:
                 yield from context.get_dataset_shard("train").iter_batches(batch_size=4)
 
-        with raylaunch.State({"model": torch.nn.ParameterList([torch.ones(1)])}, overhead="every_step") as state:
+        entries = {"model": torch.nn.ParameterList([torch.ones(1)])}
+        with raylaunch.State(entries, overhead="every_step", ignore_warnings=["plain_shard"]) as state:
             for _ in zip(state.steps(10**9), batches(), strict=False):
                 (tmp_path / f"read-{context.generation}-{context.world_size}").touch()
                 done = torch.tensor(int((tmp_path / "enough").exists()))
