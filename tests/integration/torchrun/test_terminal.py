@@ -240,4 +240,4 @@ def test_only_a_terminal_stream_gets_a_terminal_and_it_outlives_the_agent(shell)
     eventually(lambda: not agent.is_running(), "the agent has ended")
     (shell.folder / "go").touch()
     shell.said("saved")
-    shutil.rmtree(folder)
+    shutil.rmtree(folder, ignore_errors=True)  # The relay removes its own marker at the same time.
