@@ -147,7 +147,8 @@ def test_the_options_of_the_batches_keep_a_resume_exact(one_node, start, tmp_pat
             results[name] = train(tmp_path / name, after_batch=carry_on, **options)
         return results
 
-    results = start(train_variants, datasets={"train": numbered_rows()}, num_workers=2, max_restarts=0).result()[0]
+    run = start(train_variants, datasets={"train": numbered_rows()}, num_workers=2, max_restarts=0)
+    results = run.result(timeout=500)[0]  # The variants execute the dataset 18 times.
     for name, counts in results.items():
         trained_rows = 240 if name == "accumulation" else ROWS  # An incomplete step is dropped.
         assert (name, counts.max(), counts.sum()) == (name, 1, 2 * trained_rows)
