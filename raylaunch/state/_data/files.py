@@ -19,7 +19,7 @@ _READ_BYTES = 2**14
 
 @dataclass(repr=False)
 class FileName:
-    """Stands for a path in a summary. Its `repr` omits the directory, which may be temporary."""
+    """A path in the summary of a data set. Its `repr` omits the directory, which may be temporary."""
 
     path: str
 

@@ -74,7 +74,7 @@ def _ending_entry(key: str, ending: Ending) -> str:
 
 
 def _append(exit_record: str | Path, entry: str) -> None:
-    # The disk may be full. If the file is gone, the worker has exited, and nobody would read the entry.
+    # The disk may be full. A missing file means that the agent has already read the record and removed it.
     with contextlib.suppress(OSError), open(os.open(exit_record, os.O_WRONLY | os.O_APPEND), "wb") as file:
         file.write(os.fsencode(f"raylaunch: {entry}\n"))
 

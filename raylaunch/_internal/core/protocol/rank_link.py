@@ -12,7 +12,7 @@ connection for a fork (`worker_calls.py`). These calls take a worker from its st
 - The rank's socket receives the `Request`s below, from the agent or from a command such as `raylaunch stacks`. A hidden
   thread serves it (`rank/server.py`), and that thread needs the GIL.
 
-**While the rank hangs or is stopped,** only files work, because nobody has to answer:
+**While the rank hangs or is stopped,** its server can't answer, so these channels are files:
 
 - The control page has the rank's steps and the agent's notices (`control_page.py`).
 - The node's file of reports has the metrics of its ranks (`report_file.py`).
@@ -65,7 +65,7 @@ MAX_REQUEST_BYTES = 8192
 
 
 class Request(str, enum.Enum):
-    """What a node can ask of a live rank."""
+    """The requests that a node can send to a live rank."""
 
     #: Record the error that the function hasn't reported yet, and exit. There is no answer.
     EXIT = "exit"
