@@ -117,11 +117,14 @@ class StartingPoint:
 
     def counts(self, args: Any, *, policy: str) -> Counts:
         """Return the counts with which training continues. With another global batch, they are the program's."""
-        saved, layout = None, None
+        saved = None
+        layout = None
         if self.progress is not None:
-            saved, layout = self.progress.fields["stateful_callbacks"].get(COUNTS_KEY), self.progress.layout
+            saved = self.progress.fields["stateful_callbacks"].get(COUNTS_KEY)
+            layout = self.progress.layout
         elif self.checkpoint is not None:
-            saved, layout = self.checkpoint.counts, self.checkpoint.layout
+            saved = self.checkpoint.counts
+            layout = self.checkpoint.layout
         has_same_batch = layout is not None and layout.global_batch_size == self.layout.global_batch_size
         if not (has_same_batch or args.accelerator_config.split_batches):
             saved = None

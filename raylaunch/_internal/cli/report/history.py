@@ -182,7 +182,8 @@ class _SubmissionReader:
 
     def read(self, stated: Sequence[facts.Fact], *, prefix: str) -> None:
         """Add the facts. `prefix` precedes the names of the generations."""
-        history, submission = self._history, self._submission
+        history = self._history
+        submission = self._submission
         for fact in stated:
             at = fact.at + submission.header.time - submission.header.clock
             submission.ended = max(submission.ended, at)

@@ -1,4 +1,4 @@
-"""Observes the state machine after each event, and states what has changed as facts for the journal.
+"""Observes the state machine after each event, and states the changes as facts for the journal.
 
 The report is built from these facts (see `protocol/facts.py`), so that it stays true when later releases decide
 differently. The observer is pure, changes no decision, and is a part of the state that a restarted actor restores.
@@ -99,7 +99,8 @@ class ObservedCoordinator(Coordinator):
             if phase is Phase.RENDEZVOUS:
                 if self.phase is Phase.FORMING:  # The rendezvous took no time, and its generation has its number.
                     continue
-                generation, world_size = generation + 1, 0
+                generation += 1
+                world_size = 0
                 stage = Stage.WAITING if self.rendezvous.shortage is Shortage.CAPACITY else stage
             if phase is not Phase.DONE:
                 fact = facts.StageBegan(at=self.now, generation=generation, stage=stage, world_size=world_size)

@@ -151,7 +151,8 @@ def _follow(call: Any, pickler: ImportedObjectsMixin, libraries: set[str | None]
             pending += [(part, origin if is_copy else "module") for part in parts if type(part) is not ModuleType]
         else:
             is_copy = pickler.has_copied_globals(value)
-            file, line = value.__code__.co_filename, value.__code__.co_firstlineno
+            file = value.__code__.co_filename
+            line = value.__code__.co_firstlineno
             uses = list(find_uses(file, line, value.__globals__)) if library_of(file) in libraries else []
             own_uses = [
                 use for use in uses if use.action != IMPORT and (not is_copy or use.is_attribute or use.is_imported)

@@ -22,7 +22,11 @@ from typing import Any
 
 Scope = Mapping[str, Any]
 #: The values of `Use.action`. If a variable is passed to a function, the action is that function's name instead.
-READ, ASSIGN, UPDATE, CALL, IMPORT = "<read>", "<assign>", "<update>", "<call>", "<import>"
+READ = "<read>"
+ASSIGN = "<assign>"
+UPDATE = "<update>"
+CALL = "<call>"
+IMPORT = "<import>"
 #: Takes the place of a function's first line, and stands for the top level of a file.
 TOP_LEVEL = 0
 
@@ -62,7 +66,9 @@ def find_uses(file: str, first_line: int, variables: Scope, frame: Scope | None 
     imports = dict(_imports(nodes, package=variables.get("__package__")))
     actions = dict(_actions(nodes))
     for scope, name in imports.values():
-        yield Use(scope, name, scope.get(name), (), IMPORT, file, is_attribute=False, is_imported=True)
+        yield Use(
+            scope, name, scope.get(name), path=(), action=IMPORT, place=file, is_attribute=False, is_imported=True
+        )
 
     inner_nodes = {node.value for node in nodes if isinstance(node, _ACCESSES)}
     for node in (node for node in nodes if isinstance(node, (ast.Name, *_ACCESSES)) and node not in inner_nodes):
@@ -71,11 +77,12 @@ def find_uses(file: str, first_line: int, variables: Scope, frame: Scope | None 
         scope = first_scope
         # `isinstance` would ask a proxy, and `vars` would execute a lazily imported module.
         while path and issubclass(type(scope.get(name)), ModuleType):
-            scope, name = object.__getattribute__(scope[name], "__dict__"), path.pop(0)
+            scope = object.__getattribute__(scope[name], "__dict__")
+            name = path.pop(0)
         if name in scope:
             action = actions.get(node, READ if isinstance(node.ctx, ast.Load) else ASSIGN)
             flags = {"is_attribute": scope is not first_scope, "is_imported": root in imports}
-            yield Use(scope, name, scope[name], tuple(path), action, f"{file}:{node.lineno}", **flags)
+            yield Use(scope, name, scope[name], path=tuple(path), action=action, place=f"{file}:{node.lineno}", **flags)
 
 
 @functools.lru_cache(maxsize=32)

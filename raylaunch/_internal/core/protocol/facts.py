@@ -118,7 +118,7 @@ class Failed(Fact):
 
 @dataclass(frozen=True, kw_only=True)
 class Recovered(Fact):
-    """What the recovery from a generation's failure has cost. A later fact with the same `number` updates the cost."""
+    """The cost of the recovery from a generation's failure. A later fact with the same `number` updates the cost."""
 
     number: int
     failed_generation: int
