@@ -151,7 +151,7 @@ test-frameworks: $(FRAMEWORKS_READY)  ## training with Trainer and Lightning; NI
 matrix:  ## the demo and some tests on every supported Python, with old and new torch, Ray and frameworks: about two hours, downloads gigabytes
 	$(PYTHON) -m tests.matrix
 
-bench: $(BENCH_READY)  ## compare raylaunch with torchrun, Ray Train and mp.spawn, and rewrite the tables: about an hour on 2 idle cores
+bench: $(BENCH_READY)  ## compare raylaunch with torchrun, Ray Train and mp.spawn, and rewrite the tables: about 100 minutes on 2 idle cores
 	$(BIN)/python -m benchmarks.bench --write
 
 lint: $(READY)  ## style, formatting, import rules and spelling

@@ -122,8 +122,7 @@ class Context:
         `save` and returns True.
 
         The method always returns True outside a run, and in child processes such as data loader workers. A call starts
-        one asynchronous all-reduce over gloo, which costs the calling thread about 0.4 ms, and doesn't wait for
-        the GPU (`python -m benchmarks.step_cost`).
+        one asynchronous all-reduce over gloo, and doesn't wait for the GPU.
 
         Example:
             Use the method in the condition of the training loop::

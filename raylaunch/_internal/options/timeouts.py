@@ -93,9 +93,8 @@ class Timeouts:
     #: How long the run waits for a node that can't be reached over the network. The node's ranks then exit, and one
     #: second later the run treats the node as lost.
     #:
-    #: With "auto", the timeout is 50 s, or 9 s for an elastic run, which can continue without the node. With
-    #: `max_restarts=0`, a lost node ends the run, so the default is instead 300 s on a cluster that raylaunch has
-    #: started, and 50 s on other clusters. The wait always has a limit, because Ray itself gives up a silent node.
+    #: With "auto", an elastic run waits only briefly, because it can continue without the node. The reference page on
+    #: failures has the values. The wait always has a limit, because Ray itself gives up a silent node.
     unreachable: float | Literal["auto"] = "auto"
     #: A worker is considered failed if it sends no heartbeat for this long, although its node answers.
     unresponsive: float = 300.0

@@ -74,7 +74,7 @@ class ElasticEventRecorder:
     def _record(self, state: str, *, rank: int | None = None, raw_error: str | None = None, **details: Any) -> None:
         """Record an event for a rank. If `rank` is None, the event is for the launcher, which torch calls the agent."""
         if self._handler == DEFAULT_HANDLER and "torch" not in sys.modules:
-            return  # No listener can exist before torch is imported, and importing torch takes 1.5 s.
+            return  # No listener can exist before torch is imported, and importing torch is slow.
         from torch.distributed.elastic import events
         from torch.distributed.elastic.agent.server import api as agent
 

@@ -12,6 +12,7 @@ The entries are the program's own objects, such as the model and the optimizer. 
     parameters.py       restores the loop's changes of `requires_grad`, and checks ties, shapes and dtypes
     frozen.py           verifies the parameters that `skip_frozen` omits
     loaders.py          seeds and checks the loaders that are entries, such as a `StatefulDataLoader`
+    streams.py          corrects how a Hugging Face `IterableDataset` resumes
     differing.py        finds the untrained tensors that differ between the ranks
     divided.py          finds the optimizers that divide their state among the ranks
     settings.py         reads and compares the hyperparameters, also for the integrations' fallbacks

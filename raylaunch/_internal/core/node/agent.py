@@ -189,7 +189,7 @@ class NodeAgent:
         self._workers: dict[int, NodeWorker] = {}
         self._oom_kills = count_oom_kills()
 
-        # The reaper and a forkserver each need 0.1 s of CPU time to start. The first ranks wait for
+        # The reaper and a forkserver each need CPU time to start. The first ranks wait for
         # both, so they start in parallel.
         with ThreadPoolExecutor(1) as executor:
             reaper = executor.submit(start_reaper, config, agent_process)

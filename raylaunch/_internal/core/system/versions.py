@@ -8,7 +8,7 @@ import sys
 from raylaunch._version import __version__
 
 
-@functools.cache  # Reading the package metadata takes 15 ms.
+@functools.cache  # Reading the package metadata is slow.
 def versions() -> dict[str, str]:
     """Return the versions of Python, raylaunch, torch and Ray by name, without importing torch or Ray."""
     # The late import keeps `import raylaunch` fast.

@@ -18,4 +18,5 @@ still exists, and show the run as "died" if it doesn't.
     driver.py           publishes the status, and reads published statuses
     driver_files.py     writes and reads the status files
     driver_metrics.py   sets the Prometheus gauges
+    releases.py         reads a status that any release has written
 """
