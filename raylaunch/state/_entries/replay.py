@@ -65,7 +65,13 @@ class EntryBackup:
         self._owners = {chunk.leaf.key: (index % peers.size, chunk.leaf) for index, chunk in enumerate(shared)}
         others_keys = {key for key, (owner, _) in self._owners.items() if owner != peers.rank}
         own_chunks = [chunk for chunk in _chunks(traversal) if chunk.leaf.key not in others_keys]
-        self._copies = _copy(own_chunks, local_world_size=local_world_size)
+        self._copies: dict[str, torch.Tensor] = {}
+        #: Why there is no copy. That matters only if the replay changes an entry that has tensors.
+        self._failure: str | None = None
+        try:
+            self._copies = _copy(own_chunks, local_world_size=local_world_size)
+        except (OSError, RuntimeError) as error:  # `torch.save` raises RuntimeError for a full disk.
+            self._failure = f"rank {peers.rank} had no room for a copy in memory or in a temporary file: {error}"
 
     @garbage_collector_paused()
     def undo_changes(self, messages: Messages) -> list[Loan]:
@@ -82,6 +88,14 @@ class EntryBackup:
         names = set[str]().union(*self._peers.gather({name for name, _ in self._fingerprints - fingerprints}))
         if not names:
             return []
+        # With these settings, a buffer regains its shape and dtype.
+        structure = replace(_tree.loads(self._structure, self._definitions), settings=traversal.buffer_layouts())
+        structure = structure.select(names)
+        needs_tensors = bool(_tree.leaves(structure.entries | structure.per_rank))
+        failures = self._peers.gather_texts(self._failure if needs_tensors else None)
+        if failures:
+            _refuse(messages, f"{', '.join(sorted(names))}, but {failures[0]}. Set TMPDIR to a larger disk")
+            return []
 
         forms = _forms(traversal)
         traversal.mutable = {
@@ -95,18 +109,15 @@ class EntryBackup:
             for key, value in found.items()
             if key in traversal.mutable and _address(value) not in self._addresses
         ]
-        # With these settings, a buffer regains its shape and dtype.
-        structure = replace(_tree.loads(self._structure, self._definitions), settings=traversal.buffer_layouts())
         try:
             restoration = Restoration(
-                structure.select(names), traversal, contents.describer, keys_by_memory=_keys_by_memory(traversal)
+                structure, traversal, contents.describer, keys_by_memory=_keys_by_memory(traversal)
             )
         except StateError as error:
-            messages.refuse_mistake(
-                "epoch_start",
-                "the code above the loop over the loader has run again after the resume, and has changed the structure"
-                f" of an entry, so the saved state doesn't fit: {error}. Make this change before you create the State",
-                harmless_if="this code may take effect twice",
+            _refuse(
+                messages,
+                f"the structure of an entry, so the saved state doesn't fit: {error}. Make this change before you"
+                " create the State",
             )
             self._fill({})
         else:
@@ -129,6 +140,16 @@ class EntryBackup:
                 dist.broadcast(raw_bytes(values), owner, group=self._peers.group)
             if key in targets:
                 targets[key].copy_(values)
+
+
+def _refuse(messages: Messages, change: str) -> None:
+    """Raise `StateError` unless the program accepts the change. The entries are spoiled, so nothing is saved."""
+    messages.refuse_mistake(
+        "epoch_start",
+        f"the code above the loop over the loader has run again after the resume, and has changed {change}",
+        harmless_if="this code may take effect twice",
+    )
+    messages.raise_refusal()
 
 
 class Loan:

@@ -157,6 +157,21 @@ def test_a_node_without_free_memory_keeps_the_copy_in_a_file(tmp_path, monkeypat
     assert train(tmp_path, reset_head_and_optimizer) == train(None, reset_head_and_optimizer)
 
 
+def test_without_any_room_for_the_copy_only_a_prologue_that_changes_an_entry_is_refused(tmp_path, monkeypatch):
+    def refuse(_size):
+        raise NoMemoryError("the node is full")
+
+    train(tmp_path / "reads", lambda _: 1, pause_at=5)
+    train(tmp_path / "changes", sync_target, pause_at=5)
+    with monkeypatch.context() as full:
+        full.setattr(replay, "require_memory", refuse)
+        full.setattr(replay.tempfile, "TemporaryFile", lambda: open("/dev/full", "wb"))
+        assert train(tmp_path / "reads", lambda _: 1) == train(None, lambda _: 1)
+        with pytest.raises(StateError, match=r"changed .*target.*TMPDIR"):
+            train(tmp_path / "changes", sync_target)
+    assert train(tmp_path / "changes", sync_target) == train(None, sync_target)
+
+
 def test_a_change_of_the_set_up_survives_the_replay(tmp_path):
     def run(rate, pause_at=None):
         optimizer = torch.optim.SGD([nn.Parameter(torch.zeros(()))], lr=rate)
