@@ -180,6 +180,8 @@ class BatchSource:
                 if not is_restart() and not may_be_upgrade:
                     self._refuse_change(f"the loader has changed: {_describe_differences(saved.order, order)}")
                 self._warn_about_changed_arguments(saved.order, order)
+                # A program whose global batch follows the world size may take correspondingly fewer of them in a step.
+                self.position = replace(self.position, usual_step=None)
 
         if is_new_run or self.position.initial_data is None:
             self._compare_data()
@@ -211,7 +213,7 @@ class BatchSource:
                 self._refuse_change(f"the data set has {length} samples, but had {saved_length}")
             elif length == saved_length and other_part is not None:
                 self._refuse_change(
-                    f"the saved training run had other data ('data{other_part}' differs). {SAME_DATA_ADVICE}"
+                    f"the saved training run had other data (data{other_part} differs). {SAME_DATA_ADVICE}"
                 )
         self.position = replace(saved, initial_data=(length, None if is_sharded else split), initial_parts=parts)
 
@@ -425,7 +427,7 @@ class BatchSource:
         if is_reordered:
             consequence = "The order of the samples changes, so the current epoch may repeat or skip some"
         else:
-            consequence = "The data continues at the same sample, but a step now has a different number of samples"
+            consequence = "The data continues at the same sample, but a global batch now has another size"
         differences = _describe_differences(saved, current)
         self._messages.warn(f"the loader differs from the saved one: {differences}. {consequence}")
 

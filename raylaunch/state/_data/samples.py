@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import inspect
+import re
 import sys
 import weakref
 from collections.abc import Mapping
@@ -42,6 +43,8 @@ _MAX_DEPTH = 6
 #: The module of `datasets.Dataset`. Many programs have their own `datasets`, which imports torch's `Dataset`.
 _ARROW = "datasets.arrow_dataset"
 _GROUPS = (dict, list, tuple)
+#: A URL's host may be any mirror, and its query may be a signature that expires.
+_URL = re.compile(r"\w+://[^/\s]*(?P<path>/[^?\s]*)\S*")
 _NUMBERS = (int, float, np.number, np.bool_)
 #: The number of samples that are loaded to find a cache. It is odd, so that the middle row is among them.
 _PROBED_SAMPLES = 5
@@ -49,7 +52,7 @@ _PROBED_SAMPLES = 5
 #: What to do if the data differs although the program should have the same samples.
 SAME_DATA_ADVICE = (
     "The order of the samples counts too, so sort any list of files, and seed the split, the shuffle or the creation of"
-    " random data. If that attribute doesn't affect the samples, keep it in a types.SimpleNamespace"
+    " random data. If that attribute isn't data, wrap it in a types.SimpleNamespace, whose contents aren't compared"
 )
 
 #: The parts that each living object had when this process first saw it, by the object's ID.
@@ -82,10 +85,11 @@ def without_changed_parts(digest: dict[str, str], dataset: Any, *, name: str = "
 
 
 def find_other_part(digest: Mapping[str, str], *, saved: Mapping[str, str | None]) -> str | None:
-    """Return the key of a part that differs. A list of files has two digests, and one of them must match."""
+    """Name a part that differs. A list of files has two digests, and one of them must match."""
     for key, part in digest.items():
         if key in saved and set(part.split()).isdisjoint(str(saved[key]).split()):
-            return key
+            attribute, _, kind = key.partition(" ")
+            return f"{attribute}'s length or Subset" if kind == "split" else attribute
     return None
 
 
@@ -119,6 +123,8 @@ def _digest_parts(value: Any, *, budget: int, seen: dict[int, Any]) -> dict[str,
         is_fields = isinstance(value, dict) and len(value) <= _MAX_FIELDS
         items = value[:_MAX_FIELDS] if type(value) in (list, tuple) else ()  # As in `TensorDataset.tensors`.
         if any(id(item) in seen and _is_container(item) for item in (value, *items)):
+            return {}
+        if isinstance(value, np.memmap) and value.mode in ("r+", "w+"):  # It may be a cache that outlasts the run.
             return {}
         if _is_container(value) and not is_fields:
             summary = _summarize(value, budget=budget, depth=0)
@@ -170,6 +176,8 @@ def _summarize(value: Any, *, budget: int, depth: int) -> object:
         return value
     if isinstance(value, PurePath) or (isinstance(value, str) and value.startswith("/") and " " not in value):
         return FileName(str(value))
+    if isinstance(value, str) and (url := _URL.fullmatch(value)):
+        return FileName(url["path"])
     if isinstance(value, str | bytes):
         return value[:: len(value) // (_ELEMENTS_PER_VALUE * budget + _ROW_COST) + 1]
     if depth > _MAX_DEPTH or budget == 0:

@@ -109,6 +109,26 @@ def test_the_same_files_in_another_directory_are_not_other_data(tmp_path, monkey
     assert train(run, Files(files), total=3) == 3
 
 
+def test_signed_urls_of_a_mirror_are_not_other_data(tmp_path):
+    def urls(host, *, first=0):
+        return [f"https://{host}/images/{number}.jpg?signature={host}" for number in range(first, first + 8)]
+
+    train(tmp_path, urls("one.invalid"))
+    with pytest.raises(StateError, match="other data"):
+        train(tmp_path, urls("one.invalid", first=1))
+    assert train(tmp_path, urls("two.invalid"), total=3) == 3
+
+
+def test_a_cache_on_disk_that_an_earlier_run_has_filled_is_not_other_data(tmp_path):
+    def create(mode):
+        dataset = Cached(range(1, 9), garbage=0)
+        dataset.cache = np.memmap(tmp_path / "cache", dtype=np.float32, mode=mode, shape=(8, 1))
+        return dataset
+
+    train(tmp_path / "run", create("w+"), total=4)
+    assert train(tmp_path / "run", create("r+"), total=5) == 5
+
+
 def test_data_that_is_an_entry_may_change(tmp_path):
     for total in (2, 3, 4):
         weights = torch.zeros(8)
