@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._calls import follows_other_call
-from raylaunch.integrations._common import warn_once
+from raylaunch.integrations._common import refuse_mistake, warn_once
 from raylaunch.state import SavedState
 from raylaunch.state._data.samples import SAME_DATA_ADVICE, find_other_part
 from raylaunch.state._run_link import is_restart
@@ -76,29 +78,40 @@ def check_same_data(
         return
     if is_restart() and (is_finished or follows_other_call(path)):
         raise StateError(
-            f"the training run in {path} was saved with other data than this call has after the restart ({part!r}"
+            f"the training run in {path} was saved with other data than this call has after the restart ({part}"
             " differs), so its weights may belong to another training run. Calls that share a path are identified by"
             " their order. If the program skips finished training runs, such as folds, give each training run its own"
             f" path or output_dir. {SAME_DATA_ADVICE}"
         )
     if is_finished and is_temporary:
         raise StateError(
-            f"an earlier run has finished a training run with other data ({part!r} differs), and --resume-trainer has"
+            f"an earlier run has finished a training run with other data ({part} differs), and --resume-trainer has"
             f" kept it in {path}, because that run didn't succeed. To train with the current data, delete that"
             " directory, and the numbered directories beside it that belong to later calls"
             f" of train. {SAME_DATA_ADVICE}"
         )
     if not (is_restart() or accepts_change):
         raise StateError(
-            f"the training run in {path} was saved with other data ({part!r} differs). Give each experiment its own"
+            f"the training run in {path} was saved with other data ({part} differs). Give each experiment its own"
             f" directory. {SAME_DATA_ADVICE}. To continue the saved run with this data, pass"
             ' hyperparameter_policy="saved" or "program"'
         )
     warn_once(
-        f"the training data has changed since the training run in {path} was saved ({part!r} differs), but that"
+        f"the training data has changed since the training run in {path} was saved ({part} differs), but that"
         f" training run is resumed. Give each experiment its own directory. {SAME_DATA_ADVICE}",
         topic=f"data {path}",
     )
+
+
+def refuse_lowered_limit(limit: int | None, *, count: int, unit: str, path: object, ignored: Collection[str]) -> None:
+    """Raise `StateError` if the program would get the weights of a longer training than it has asked for."""
+    if limit is not None and 0 < limit < count:
+        refuse_mistake(
+            "total",
+            f"the training run in {path} has {count} {unit}, which is more than the program's limit of {limit}. For a"
+            " shorter training, choose another directory",
+            ignored=ignored,
+        )
 
 
 def warn_if_policy_is_ignored(hyperparameter_policy: str) -> None:

@@ -21,6 +21,7 @@ MISTAKES = (
     "gradients",
     "epoch_start",
     "break",
+    "total",
     "save",
     "plain_shard",
     "missing_rows",

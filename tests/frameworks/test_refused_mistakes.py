@@ -58,6 +58,17 @@ def test_lightning_refuses_another_accumulation_in_a_new_run(train, tmp_path):
     assert accepted["weights"] == train("Model", tmp_path / "plain", options=None, accumulate_grad_batches=1)["weights"]
 
 
+@pytest.mark.parametrize("limit", ["max_epochs", "max_steps"])
+def test_lightning_refuses_a_limit_below_the_saved_training(train, tmp_path, limit):
+    def run(value, **options):
+        return train("Model", tmp_path, options=options, **{"max_epochs": 2, limit: value})["weights"]
+
+    weights = run(2)
+    with pytest.raises(StateError, match=r'limit of 1.*ignore_warnings=\["total"\]'):
+        run(1)
+    assert run(1, ignore_warnings=["total"]) == run(2) == weights
+
+
 def test_a_reference_model_that_trainers_checkpoints_omit_is_refused():
     from raylaunch.integrations.transformers._contents import refuse_moving_reference
 
@@ -109,7 +120,7 @@ def test_an_uninitialized_cache_is_accepted_but_other_samples_are_refused(tmp_pa
             if state.global_step == model.failing_step:
                 raise InterruptedError
 
-    def new_run(*, failing_step=None, seed=42, policy="error", **contents):
+    def new_run(*, failing_step=None, seed=42, policy="error", max_steps=4, **contents):
         _calls.outcomes_by_path.clear()
         model = Model()
         model.failing_step = failing_step
@@ -122,7 +133,7 @@ def test_an_uninitialized_cache_is_accepted_but_other_samples_are_refused(tmp_pa
             return trainer.global_step
         arguments = transformers.TrainingArguments(
             str(tmp_path),
-            max_steps=4,
+            max_steps=max_steps,
             seed=seed,
             per_device_train_batch_size=2,
             auto_find_batch_size=framework == "fallback",
@@ -142,3 +153,5 @@ def test_an_uninitialized_cache_is_accepted_but_other_samples_are_refused(tmp_pa
         with pytest.raises(StateError, match=r'seed.*hyperparameter_policy="saved"'):
             new_run(value=1.0, garbage=-2.0, seed=2)
         assert new_run(value=1.0, garbage=-2.0, seed=2, policy="saved") == 4
+        with pytest.raises(StateError, match=r'4 steps.*limit of 3.*ignore_warnings=\["total"\]'):
+            new_run(value=1.0, garbage=-2.0, seed=1, max_steps=3)

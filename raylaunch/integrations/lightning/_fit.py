@@ -41,6 +41,7 @@ from raylaunch.integrations._starting_point import (
     is_new_choice,
     is_restart_of,
     prefers_state,
+    refuse_lowered_limit,
     warn_if_policy_is_ignored,
     warn_if_request_is_superseded,
 )
@@ -370,6 +371,18 @@ class FitHandler:
                 check_same_data(
                     saved_digest, digest, path=self._path, is_finished=is_finished, accepts_change=accepts_change
                 )
+            self._refuse_lowered_limits(progress)
+
+    def _refuse_lowered_limits(self, progress: FitProgress) -> None:
+        trainer = self._trainer
+        refuse = functools.partial(
+            refuse_lowered_limit, path=self._path, ignored=self._state_options["ignore_warnings"]
+        )
+        refuse(trainer.max_epochs, count=progress.loop["epoch_progress"]["current"]["processed"], unit="epochs")
+        # With several optimizers, the last batch may exceed an unchanged limit.
+        saved_counts = progress.position.get("counts", self._size_adapter.counts)
+        if trainer.max_steps != saved_counts["values"].get("max_steps"):
+            refuse(trainer.max_steps, count=progress.global_step, unit="steps")
 
     def on_train_epoch_start(self) -> None:
         """Continue a pending resume, and record the generator states and the numbers of parameter groups.

@@ -24,7 +24,7 @@ from raylaunch.integrations._common import refuse_mistake, warn_once
 from raylaunch.integrations._counts import Counts
 from raylaunch.integrations._metrics import find_metrics, load_metrics, save_metrics
 from raylaunch.integrations._pretrained import pretrained_keys
-from raylaunch.integrations._starting_point import check_same_data
+from raylaunch.integrations._starting_point import check_same_data, refuse_lowered_limit
 from raylaunch.integrations.transformers import _support
 from raylaunch.integrations.transformers._checkpoints import is_out_of_patience, record_layout
 from raylaunch.integrations.transformers._contents import (
@@ -227,12 +227,13 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         start = self._start
         self.has_begun = True
         scheduler = objects["lr_scheduler"]
+        ignored = self._state_options["ignore_warnings"]
         if scheduler is not None and not is_stateful(scheduler):
             refuse_mistake(
                 "scheduler",
                 f"the scheduler {type(scheduler).__name__} lacks state_dict or load_state_dict, so a resume would"
                 " restore only the optimizer's rates, and not the scheduler's count of steps. Add both methods",
-                ignored=self._state_options["ignore_warnings"],
+                ignored=ignored,
             )
         if start.progress is not None:
             path = self._state_options["path"] or args.output_dir
@@ -251,6 +252,8 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
                 is_temporary=is_temporary,
                 accepts_change=self._state_options["hyperparameter_policy"] != "error",
             )
+            steps = min(start.progress.step, start.progress.fields["max_steps"])  # Trainer may make one more step.
+            refuse_lowered_limit(state.max_steps, count=steps, unit="steps", path=path, ignored=ignored)
 
         missing = missing_attributes(trainer, *self._sum_names)
         if missing:

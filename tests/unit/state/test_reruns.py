@@ -7,16 +7,24 @@ import raylaunch
 from raylaunch.state._loop import checks
 
 
-def train(path, *, total=3, lr=0.1):
+def train(path, *, total=3, lr=0.1, **options):
     """Return the length that a progress bar would see, and the number of steps."""
     model = torch.nn.Linear(1, 1)
-    with raylaunch.State({"model": model, "optimizer": torch.optim.SGD(model.parameters(), lr=lr)}, path=path) as state:
+    entries = {"model": model, "optimizer": torch.optim.SGD(model.parameters(), lr=lr)}
+    with raylaunch.State(entries, path=path, **options) as state:
         steps = state.steps(total)
         return len(steps), sum(1 for _ in steps)
 
 
 def test_the_loop_has_the_length_of_its_remaining_steps(tmp_path):
-    assert [train(tmp_path, total=total) for total in (3, 3, 5, 2)] == [(3, 3), (0, 0), (2, 2), (0, 0)]
+    assert [train(tmp_path, total=total) for total in (3, 3, 5, 3)] == [(3, 3), (0, 0), (2, 2), (0, 0)]
+
+
+def test_a_shorter_training_does_not_get_the_weights_of_a_longer_one(tmp_path):
+    train(tmp_path, total=3)
+    with pytest.raises(raylaunch.StateError, match=r'3 steps.*total of 2.*another path.*\["total"\]'):
+        train(tmp_path, total=2)
+    assert train(tmp_path, total=2, ignore_warnings=["total"]) == train(tmp_path, total=0) == (0, 0)
 
 
 def test_after_a_complete_training_the_first_advice_is_a_new_path(tmp_path, caplog):
