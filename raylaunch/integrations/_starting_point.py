@@ -108,7 +108,7 @@ def refuse_lowered_limit(limit: int | None, *, count: int, unit: str, path: obje
     if limit is not None and 0 < limit < count:
         refuse_mistake(
             "total",
-            f"the training run in {path} has {count} {unit}, which is more than the program's limit of {limit}. For a"
+            f"the training run in {path} has begun {count} {unit}, but the program's limit is {limit}. For a"
             " shorter training, choose another directory",
             ignored=ignored,
         )

@@ -64,7 +64,7 @@ def test_lightning_refuses_a_limit_below_the_saved_training(train, tmp_path, lim
         return train("Model", tmp_path, options=options, **{"max_epochs": 2, limit: value})["weights"]
 
     weights = run(2)
-    with pytest.raises(StateError, match=r'limit of 1.*ignore_warnings=\["total"\]'):
+    with pytest.raises(StateError, match=r'limit is 1.*ignore_warnings=\["total"\]'):
         run(1)
     assert run(1, ignore_warnings=["total"]) == run(2) == weights
 
@@ -120,10 +120,14 @@ def test_an_uninitialized_cache_is_accepted_but_other_samples_are_refused(tmp_pa
             if state.global_step == model.failing_step:
                 raise InterruptedError
 
-    def new_run(*, failing_step=None, seed=42, policy="error", max_steps=4, **contents):
+        def on_step_end(self, _args, state, control, *, model, **_):
+            control.should_training_stop |= state.global_step == model.stopping_step
+
+    def new_run(*, failing_step=None, stopping_step=None, seed=42, policy="error", max_steps=4, **contents):
         _calls.outcomes_by_path.clear()
         model = Model()
         model.failing_step = failing_step
+        model.stopping_step = stopping_step
         data = Cached(**contents)
         options = {"save_interval_seconds": 1e-6, "hyperparameter_policy": policy}
         if framework == "lightning":
@@ -144,6 +148,8 @@ def test_an_uninitialized_cache_is_accepted_but_other_samples_are_refused(tmp_pa
         assert trainer.callback_handler.callbacks[-1] is last_callback
         return step
 
+    if framework == "trainer":  # A stopped training isn't finished.
+        assert new_run(value=1.0, garbage=-1.0, stopping_step=1, seed=0) == 1
     with pytest.raises(InterruptedError):
         new_run(value=1.0, garbage=-1.0, failing_step=3)
     with pytest.raises(StateError, match=r"other data.*\.values"):
@@ -153,5 +159,5 @@ def test_an_uninitialized_cache_is_accepted_but_other_samples_are_refused(tmp_pa
         with pytest.raises(StateError, match=r'seed.*hyperparameter_policy="saved"'):
             new_run(value=1.0, garbage=-2.0, seed=2)
         assert new_run(value=1.0, garbage=-2.0, seed=2, policy="saved") == 4
-        with pytest.raises(StateError, match=r'4 steps.*limit of 3.*ignore_warnings=\["total"\]'):
+        with pytest.raises(StateError, match=r'4 steps.*limit is 3.*ignore_warnings=\["total"\]'):
             new_run(value=1.0, garbage=-2.0, seed=1, max_steps=3)

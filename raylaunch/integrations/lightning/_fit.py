@@ -378,7 +378,9 @@ class FitHandler:
         refuse = functools.partial(
             refuse_lowered_limit, path=self._path, ignored=self._state_options["ignore_warnings"]
         )
-        refuse(trainer.max_epochs, count=progress.loop["epoch_progress"]["current"]["processed"], unit="epochs")
+        is_in_epoch = progress.is_in_epoch and progress.loop[_support.BATCH_PROGRESS]["current"]["completed"] > 0
+        begun_epochs = progress.loop["epoch_progress"]["current"]["processed"] + is_in_epoch
+        refuse(trainer.max_epochs, count=begun_epochs, unit="epochs")
         # With several optimizers, the last batch may exceed an unchanged limit.
         saved_counts = progress.position.get("counts", self._size_adapter.counts)
         if trainer.max_steps != saved_counts["values"].get("max_steps"):

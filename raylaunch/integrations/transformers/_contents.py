@@ -184,7 +184,7 @@ def refuse_other_seeds(progress: TrainerProgress, args: Any, *, policy: str) -> 
 
     An unfinished training run continues, because a requeued program may choose another seed at each start.
     """
-    is_finished = progress.final_generators is not None
+    is_finished = progress.is_stopped_early or progress.step >= progress.fields["max_steps"]
     is_other = args.process_index == 0 and progress.seeds not in (None, (args.seed, args.data_seed))
     if is_finished and is_other and policy == "error" and not is_restart():
         raise StateError(

@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import inspect
-import re
 import sys
 import weakref
 from collections.abc import Mapping
@@ -43,8 +42,6 @@ _MAX_DEPTH = 6
 #: The module of `datasets.Dataset`. Many programs have their own `datasets`, which imports torch's `Dataset`.
 _ARROW = "datasets.arrow_dataset"
 _GROUPS = (dict, list, tuple)
-#: A URL's host may be any mirror, and its query may be a signature that expires.
-_URL = re.compile(r"\w+://[^/\s]*(?P<path>/[^?\s]*)\S*")
 _NUMBERS = (int, float, np.number, np.bool_)
 #: The number of samples that are loaded to find a cache. It is odd, so that the middle row is among them.
 _PROBED_SAMPLES = 5
@@ -124,7 +121,7 @@ def _digest_parts(value: Any, *, budget: int, seen: dict[int, Any]) -> dict[str,
         items = value[:_MAX_FIELDS] if type(value) in (list, tuple) else ()  # As in `TensorDataset.tensors`.
         if any(id(item) in seen and _is_container(item) for item in (value, *items)):
             return {}
-        if isinstance(value, np.memmap) and value.mode in ("r+", "w+"):  # It may be a cache that outlasts the run.
+        if isinstance(value, np.memmap) and value.mode == "w+":  # The next run may find this new cache filled.
             return {}
         if _is_container(value) and not is_fields:
             summary = _summarize(value, budget=budget, depth=0)
@@ -176,8 +173,6 @@ def _summarize(value: Any, *, budget: int, depth: int) -> object:
         return value
     if isinstance(value, PurePath) or (isinstance(value, str) and value.startswith("/") and " " not in value):
         return FileName(str(value))
-    if isinstance(value, str) and (url := _URL.fullmatch(value)):
-        return FileName(url["path"])
     if isinstance(value, str | bytes):
         return value[:: len(value) // (_ELEMENTS_PER_VALUE * budget + _ROW_COST) + 1]
     if depth > _MAX_DEPTH or budget == 0:

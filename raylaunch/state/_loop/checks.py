@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -13,7 +14,7 @@ from raylaunch.state._entries.contents import StateContents
 from raylaunch.state._entries.omissions import OmissionCheck
 from raylaunch.state._format import NO_LOOP
 from raylaunch.state._loop.status import LoopStatus
-from raylaunch.state._messages import Messages
+from raylaunch.state._messages import FRESH_START_ADVICE, Messages
 from raylaunch.state._run_link import is_first_generation, is_restart
 from raylaunch.state._unused import UnusedStateCheck, cancel_all_checks
 
@@ -41,13 +42,33 @@ class StepChecks:
             finds_schedulers=rank == 0 and is_first_generation(),
         )
         self.unused_state = UnusedStateCheck(contents, messages=messages)
-        if status.position.loop != NO_LOOP and is_restart():  # The program has used the loop, and may now skip it.
+        self._is_new_training = status.position.loop == NO_LOOP
+        if not self._is_new_training and is_restart():  # The program has used the loop, and may now skip it.
             cancel_all_checks()
         #: The `batches` of `Steps` that the program has begun to iterate, but whose last batch it hasn't taken.
         self.unfinished_batches: set[object] = set()
         self._optimizer_hook: RemovableHandle | None = None
         #: When the warning about a missing path is due, or None if no such warning is pending.
         self._path_warning_at: Deadline | None = None
+
+    def record_total(self) -> None:
+        """Refuse a total that the saved training has exceeded, unless the program repeats a phase or only loads."""
+        status = self._status
+        position = status.position
+        totals = frozenset[int]() if self._is_new_training else position.totals
+        if totals is None:
+            return
+        begun_count = status.count + (status.kind == "epochs" and position.samples > 0)
+        is_lowered = 0 < status.total < begun_count and status.total not in totals
+        if is_lowered and not (self._is_new_training or is_restart()):
+            self._messages.refuse_mistake(
+                "total",
+                f"the saved training run, with {position.step} steps, is beyond state.{status.kind}({status.total})."
+                f" {FRESH_START_ADVICE}",
+                harmless_if="the longer training's result is wanted",
+            )
+        else:
+            status.position = replace(position, totals=totals | {status.total})
 
     def begin(self, *, has_storage: bool) -> None:
         # The global hook must not keep this object alive.
@@ -91,7 +112,8 @@ class StepChecks:
         step = self._status.position.step
         if step == self._status.resumed_step > 0:  # The program may have asked for its shard during this step.
             self._warn_about_plain_shards()
-        if step == 0 and not (is_restart() or self._contents.is_driven):
+        is_first_step = self._is_new_training and step == self._status.resumed_step
+        if is_first_step and not (is_restart() or self._contents.is_driven):
             self._refuse_half_read_shards()
         if self._path_warning_at is not None and self._path_warning_at.has_passed:
             self._warn_about_missing_path()

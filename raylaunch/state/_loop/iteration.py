@@ -184,14 +184,14 @@ class TrainingLoop:
         if can_resize():
             self._contents.reject_training_in_per_rank()  # The constructor hasn't seen the late entries.
         self.saving.save_after_exception()
+        self.checks.record_total()
         self.saving.refuse_mistakes()
 
         self._run_link.begin_loop(has_resumed=status.position.loop != NO_LOOP)
         # Restore the generators here instead of in the constructor of `State`, because the program may draw random
         # numbers between creating the State and starting the loop.
         self._replay.restore_generators()
-        first_total = status.position.first_total or status.total
-        status.position = replace(status.position, loop=status.kind, first_total=first_total)
+        status.position = replace(status.position, loop=status.kind)
         status.phase = LoopPhase.RUNNING
         status.outer_exception = sys.exc_info()[1]
         if not self._contents.is_driven:  # A framework gives all ranks the same number of steps.
@@ -200,17 +200,8 @@ class TrainingLoop:
         self._meter.begin(status.position.step, status.planned_steps, has_storage=self._saver.has_storage)
 
     def _explain_skipped_loop(self) -> None:
-        """Warn that the training is complete, or refuse if the saved weights may not be this program's result."""
+        """Warn that the training is complete, or refuse if an exception may have ended the saved loop."""
         status = self.status
-        # A program may repeat its earlier phases, each with a larger total, or only evaluate with a total of 0.
-        is_lowered = 0 < status.total < min(status.count, status.position.first_total or 0)
-        if is_lowered and status.position.completed_total != status.total and not is_restart():
-            self.messages.refuse_mistake(
-                "total",
-                f"the saved training run has {status.count} {status.kind}, which is more than the total of"
-                f" {status.total}. {FRESH_START_ADVICE}",
-                harmless_if="the longer training's result is wanted",
-            )
         larger_total = f"pass a larger total than {max(status.count, status.total)} to state.{status.kind}"
         if status.position.has_unseen_exit and not is_restart():
             self.messages.refuse_mistake(
@@ -220,7 +211,7 @@ class TrainingLoop:
                 f" training, {larger_total}",
                 harmless_if="the training is complete and the loop should be skipped",
             )
-        self.saving.refuse_mistakes()
+            self.saving.refuse_mistakes()
         path_advice = ". To begin a new training run, choose another path" if self._saver.has_storage else ""
         self.messages.warn(
             f"the training is already complete, after {status.count} {status.kind}, so the loop is skipped"

@@ -109,16 +109,6 @@ def test_the_same_files_in_another_directory_are_not_other_data(tmp_path, monkey
     assert train(run, Files(files), total=3) == 3
 
 
-def test_signed_urls_of_a_mirror_are_not_other_data(tmp_path):
-    def urls(host, *, first=0):
-        return [f"https://{host}/images/{number}.jpg?signature={host}" for number in range(first, first + 8)]
-
-    train(tmp_path, urls("one.invalid"))
-    with pytest.raises(StateError, match="other data"):
-        train(tmp_path, urls("one.invalid", first=1))
-    assert train(tmp_path, urls("two.invalid"), total=3) == 3
-
-
 def test_a_cache_on_disk_that_an_earlier_run_has_filled_is_not_other_data(tmp_path):
     def create(mode):
         dataset = Cached(range(1, 9), garbage=0)
@@ -127,6 +117,16 @@ def test_a_cache_on_disk_that_an_earlier_run_has_filled_is_not_other_data(tmp_pa
 
     train(tmp_path / "run", create("w+"), total=4)
     assert train(tmp_path / "run", create("r+"), total=5) == 5
+
+
+def test_other_tokens_in_a_memory_map_are_refused(tmp_path):
+    def create(token):
+        np.full(8, token, dtype=np.uint8).tofile(tmp_path / str(token))
+        return Transformed(np.memmap(tmp_path / str(token), dtype=np.int8))
+
+    train(tmp_path / "run", create(1))
+    with pytest.raises(StateError, match=r"data\.samples differs"):
+        train(tmp_path / "run", create(2))
 
 
 def test_data_that_is_an_entry_may_change(tmp_path):

@@ -21,10 +21,28 @@ def test_the_loop_has_the_length_of_its_remaining_steps(tmp_path):
 
 
 def test_a_shorter_training_does_not_get_the_weights_of_a_longer_one(tmp_path):
+    train(tmp_path, total=1)
     train(tmp_path, total=3)
-    with pytest.raises(raylaunch.StateError, match=r'3 steps.*total of 2.*another path.*\["total"\]'):
+    with pytest.raises(raylaunch.StateError, match=r'3 steps.*steps\(2\).*another path.*\["total"\]'):
         train(tmp_path, total=2)
     assert train(tmp_path, total=2, ignore_warnings=["total"]) == train(tmp_path, total=0) == (0, 0)
+
+
+def test_a_part_of_an_epoch_counts_as_progress_beyond_a_total(tmp_path):
+    def run(epochs):
+        with raylaunch.State({}, path=tmp_path) as state:
+            loader = state.loader(range(3), 1)
+            for _ in state.epochs(epochs):
+                for _ in loader:
+                    if state.step == 3:
+                        state.pause()
+        return state.step
+
+    with pytest.raises(raylaunch.PlannedExit):
+        run(4)
+    with pytest.raises(raylaunch.StateError, match=r"4 steps.*epochs\(1\)"):
+        run(1)
+    assert run(2) == 6
 
 
 def test_after_a_complete_training_the_first_advice_is_a_new_path(tmp_path, caplog):
