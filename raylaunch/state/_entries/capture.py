@@ -158,6 +158,8 @@ class EntryTraversal:
         #: Maps the address and layout of each stored tensor to the key under which it is stored.
         self._stored_keys: dict[Hashable, str] = {}
         self._parameter_names: dict[int, str] = {}
+        #: Without an inventory, an object's origin is the first key under which this traversal finds it.
+        self._first_keys: dict[int, str] = {}
         self._optimizers: list[tuple[Optimizer, SavedObject]] = []
         self._checked_definitions: set[Any] = set()
         self._deferred_state_dicts: list[tuple[SavedObject, Any, VisitScope]] = []
@@ -249,7 +251,7 @@ class EntryTraversal:
                 for item in value:
                     self._check_immutable(key, item)
             self.mutable[key] = value
-            return SavedValue(copy=value, origin=self._origin_of(value))
+            return SavedValue(copy=value, origin=self._origin_of(key, value))
         self._check_immutable(key, value)
         return value
 
@@ -259,7 +261,7 @@ class EntryTraversal:
             self._check_definition(key, type(container))
         if not scope.in_state_dict:
             self.mutable[key] = container
-            origin = self._origin_of(container)
+            origin = self._origin_of(key, container)
 
         items = _tree.items_of(container)
         if isinstance(items, dict):
@@ -302,7 +304,7 @@ class EntryTraversal:
 
         if not scope.in_state_dict:
             self.mutable[key] = value
-            origin = self._origin_of(value)
+            origin = self._origin_of(key, value)
             if origin is not None and origin != key:
                 raise StateError(
                     f"the object {origin} has moved to {key}, but a new process would have it in its old place. Leave"
@@ -484,7 +486,7 @@ class EntryTraversal:
         if is_trained or is_parameter or is_wrapped_parameter:
             self.properties[Property("requires_grad", key)] = str(is_trained or is_wrapped_parameter)
 
-        origin = self._origin_of(tensor)
+        origin = self._origin_of(key, tensor)
         if origin is None and wrapped_parameter is not None and scope.in_state_dict:
             origin = key  # Each state dict has a new view of the parameter, through which a resume can load in place.
         is_from_set_up = self._inventory is None or origin == key
@@ -598,8 +600,10 @@ class EntryTraversal:
                 " top level of a module"
             )
 
-    def _origin_of(self, value: Any) -> str | None:
-        return None if self._inventory is None else self._inventory.origin_of(value)
+    def _origin_of(self, key: str, value: Any) -> str | None:
+        if self._inventory is None:
+            return self._first_keys.setdefault(id(value), key)
+        return self._inventory.origin_of(value)
 
 
 def rank_key(rank: int, key: str) -> str:

@@ -320,12 +320,7 @@ class StateContents:
     def traverse_afresh(self) -> EntryTraversal:
         """Return a traversal in which each object's origin is its present key, as if the set-up had just ended."""
         wait_for_gpus(self.gpus)
-        first = self._traverse(uses_inventory=False)
-        inventory = InitialInventory(first)
-        inventory.add(first, self.entries | self.per_rank)
-        traversal = self._traverse_with(inventory)
-        traversal.definitions = first.definitions
-        return traversal
+        return self._traverse(uses_inventory=False)
 
     @property
     def skipped_checksums(self) -> dict[str, int]:
@@ -500,16 +495,13 @@ class StateContents:
             )
 
     def _traverse(self, *, uses_inventory: bool = True) -> EntryTraversal:
-        return self._traverse_with(self._inventory if uses_inventory else None)
-
-    def _traverse_with(self, inventory: InitialInventory | None) -> EntryTraversal:
         """Traverse the entries, record which GPUs they use, and return the finished traversal."""
         self.describer.trim_cache()
         traversal = EntryTraversal(
             rank=self._peers.rank,
             stage=self.stages.first_rank,
             describer=self.describer,
-            inventory=inventory,
+            inventory=self._inventory if uses_inventory else None,
             skipped=self._skipped.checksums,
             differing=self._differing_keys,
             read_loader=functools.partial(self.loaders.state_dict, has_stepped=self.has_stepped),

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import pickle
 import tempfile
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Hashable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -21,12 +21,13 @@ from raylaunch.state import _tree
 from raylaunch.state._entries import objects
 from raylaunch.state._entries.capture import EntryTraversal, is_array, is_random_generator
 from raylaunch.state._entries.contents import StateContents, garbage_collector_paused
+from raylaunch.state._entries.loans import Loans, is_writable
 from raylaunch.state._entries.restore import Restoration, restore_value
 from raylaunch.state._format import Structure
 from raylaunch.state._messages import Messages
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._snapshots.memory import NoMemoryError, require_memory
-from raylaunch.state._tensors import PLAIN_TYPES, Chunk, digest_all, local_shard, memory_key, raw_bytes, text_digest
+from raylaunch.state._tensors import Chunk, digest_all, local_shard, memory_key, raw_bytes, text_digest
 
 
 class EntryBackup:
@@ -40,7 +41,8 @@ class EntryBackup:
         digests = _digests(traversal)
         self._fingerprints = _fingerprints(traversal, digests)
         self._forms = _forms(traversal)
-        self._addresses = set(map(_address, filter(_has_memory, (traversal.mutable | traversal.tensors).values())))
+        #: The caller must call its `give_back_replaced` after each step of this epoch.
+        self.loans = Loans(contents.entries | contents.per_rank, traversal)
         self._requires_grad = {key: tensor.requires_grad for key, tensor in traversal.trainable.items()}
         self._definitions = traversal.definitions
         structure = Structure(
@@ -74,11 +76,8 @@ class EntryBackup:
             self._failure = f"rank {peers.rank} had no room for a copy in memory or in a temporary file: {error}"
 
     @garbage_collector_paused()
-    def undo_changes(self, messages: Messages) -> list[Loan]:
-        """Load the copy into the entries that have changed. An object that has replaced another one keeps its place.
-
-        The caller must pass the result to `end_loans` after each step of this epoch.
-        """
+    def undo_changes(self, messages: Messages) -> None:
+        """Load the copy into the entries that have changed. An object that has replaced another one keeps its place."""
         contents = self._contents
         traversal = contents.traverse_afresh()
         for key in self._requires_grad.keys() & traversal.trainable.keys():
@@ -87,7 +86,7 @@ class EntryBackup:
         # A `load_state_dict` may be a collective, so all ranks load the same entries.
         names = set[str]().union(*self._peers.gather({name for name, _ in self._fingerprints - fingerprints}))
         if not names:
-            return []
+            return
         # With these settings, a buffer regains its shape and dtype.
         structure = replace(_tree.loads(self._structure, self._definitions), settings=traversal.buffer_layouts())
         structure = structure.select(names)
@@ -95,20 +94,16 @@ class EntryBackup:
         failures = self._peers.gather_texts(self._failure if needs_tensors else None)
         if failures:
             _refuse(messages, f"{', '.join(sorted(names))}, but {failures[0]}. Set TMPDIR to a larger disk")
-            return []
+            return
 
         forms = _forms(traversal)
         traversal.mutable = {
             key: item
             for key, item in traversal.mutable.items()
-            if forms[key] == self._forms.get(key) and _is_writable(item)
+            if forms[key] == self._forms.get(key) and is_writable(item)
         }
-        found = _find(contents.entries | contents.per_rank, _has_memory)
-        loans = [
-            Loan(value)
-            for key, value in found.items()
-            if key in traversal.mutable and _address(value) not in self._addresses
-        ]
+        entries = contents.entries | contents.per_rank
+        self.loans.lend({name: entries[name] for name in names & entries.keys()}, traversal)
         try:
             restoration = Restoration(
                 structure, traversal, contents.describer, keys_by_memory=_keys_by_memory(traversal)
@@ -123,7 +118,6 @@ class EntryBackup:
         else:
             self._fill(restoration.targets)
             restoration.apply(contents.entries, contents.per_rank)
-        return loans
 
     @torch.no_grad()
     def _fill(self, targets: Mapping[str, torch.Tensor]) -> None:
@@ -152,54 +146,25 @@ def _refuse(messages: Messages, change: str) -> None:
     messages.raise_refusal()
 
 
-class Loan:
-    """A tensor or an array that the replay has put into an entry, and that then receives the entry's saved value.
-
-    The steps may update it in place, so it must hold that value. But it may also be the program's constant, such as an
-    initial hidden state, which later epochs assign again. So it regains its own value once a step has replaced it.
-    """
-
-    def __init__(self, value: Any) -> None:
-        self._value = value
-        self._memory = value if is_array(value) else value.detach()  # Loading another shape assigns to `data`.
-        self._own_values = value.copy() if is_array(value) else self._memory.to("cpu", copy=True)
-
-    def end_unless_among(self, addresses: set[int]) -> bool:
-        """Give the object its own value back if its memory has none of these addresses, and return whether it did."""
-        if _address(self._value) in addresses:
-            return False
-        if is_array(self._value):
-            restore_value(self._value, self._own_values)
-        else:
-            self._value.data = self._memory.copy_(self._own_values)
-        return True
-
-
-def end_loans(loans: list[Loan], entries: Mapping[str, Any]) -> list[Loan]:
-    """End the loans whose memory has left the entries, and return the others."""
-    addresses = set(map(_address, _find(entries, _has_memory).values()))
-    return [loan for loan in loans if not loan.end_unless_among(addresses)]
-
-
 def get_entry_generators(entries: Mapping[str, Any]) -> dict[str, bytes]:
     """Return a pickled copy of each random generator in the entries, by key."""
-    return {key: pickle.dumps(generator) for key, generator in _find(entries, is_random_generator).items()}
+    return {key: pickle.dumps(generator) for key, generator in _find_generators(entries).items()}
 
 
 def set_entry_generators(entries: Mapping[str, Any], copies: Mapping[str, bytes]) -> None:
-    for key, generator in _find(entries, is_random_generator).items():
+    for key, generator in _find_generators(entries).items():
         if key in copies:
             restore_value(generator, pickle.loads(copies[key]))  # noqa: S301 - checkpoints are trusted
 
 
-def _find(entries: Mapping[str, Any], is_wanted: Callable[[Any], bool]) -> dict[str, Any]:
+def _find_generators(entries: Mapping[str, Any]) -> dict[str, Any]:
     """Search the containers. Unlike a traversal, this calls no `state_dict`, so it is cheap enough for each epoch."""
     found = {}
     seen_ids = set()
     pending = list(entries.items())
     while pending:
         key, value = pending.pop()
-        if is_wanted(value):
+        if is_random_generator(value):
             found[key] = value
         elif _tree.is_container(value) and not objects.is_stateful(value) and id(value) not in seen_ids:
             seen_ids.add(id(value))
@@ -209,24 +174,6 @@ def _find(entries: Mapping[str, Any], is_wanted: Callable[[Any], bool]) -> dict[
                 if type(child) not in _tree.SCALAR_TYPES:
                     pending.append((f"{key}.{name}", child))
     return found
-
-
-def _has_memory(value: Any) -> bool:
-    return is_array(value) or (type(value) in PLAIN_TYPES and value.layout is torch.strided)
-
-
-def _address(value: Any) -> int:
-    """Return a number that is equal for all views of a tensor or an array."""
-    if is_array(value):
-        return id(value if value.base is None else value.base)
-    return int(value.untyped_storage().data_ptr())
-
-
-def _is_writable(value: Any) -> bool:
-    if not isinstance(value, torch.Tensor):
-        return not is_array(value) or bool(value.flags.writeable)
-    # The elements of an expanded tensor share their memory.
-    return all(size < 2 or stride for size, stride in zip(value.shape, value.stride(), strict=True))
 
 
 def _chunks(traversal: EntryTraversal) -> list[Chunk]:

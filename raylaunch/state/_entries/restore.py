@@ -342,8 +342,13 @@ class Restoration:
     def _restore_container(self, node: SavedContainer) -> Any:
         """Refill the live container. Create a new container if there is none, or if it is immutable."""
         cls: Any = node.cls
-        if issubclass(cls, tuple):
+        items: Any
+        if isinstance(node.items, dict):
+            items = {name: self._restore(item) for name, item in node.items.items()}
+        else:
             items = [self._restore(item) for item in node.items]
+
+        if issubclass(cls, tuple):
             is_named_tuple = hasattr(cls, "_make")
             container = cls._make(items) if is_named_tuple else cls(items)
         else:
@@ -351,24 +356,8 @@ class Restoration:
             container = None if is_frozen else self._live_object(node)
             if container is None:
                 container = _empty_container(node)
-            self._restore_items(container, node)
-
-        for name, value in node.attributes.items():
-            object.__setattr__(container, name, self._restore(value))
+        refill(container, items, {name: self._restore(value) for name, value in node.attributes.items()})
         return container
-
-    def _restore_items(self, container: Any, node: SavedContainer) -> None:
-        """Replace a container's items, bypassing any methods that a subclass overrides."""
-        base: Any
-        if isinstance(container, dict):
-            base = _tree.dict_base(container)
-            base.clear(container)
-            for name, item in dict(node.items).items():
-                base.__setitem__(container, name, self._restore(item))
-        elif isinstance(container, (list, collections.deque)):
-            base = list if isinstance(container, list) else collections.deque
-            base.clear(container)
-            base.extend(container, [self._restore(item) for item in node.items])
 
     # -- verification ------------------------------------------------------------------------------------------------
 
@@ -451,6 +440,22 @@ def _empty_container(node: SavedContainer) -> Any:
     elif isinstance(container, collections.defaultdict):
         collections.defaultdict.__init__(container, node.option)
     return container
+
+
+def refill(container: Any, items: Any, attributes: Mapping[str, Any]) -> None:
+    """Replace a mutable container's items, and set its attributes. This bypasses the methods of a subclass."""
+    base: Any
+    if isinstance(container, dict):
+        base = _tree.dict_base(container)
+        base.clear(container)
+        for name, item in dict(items).items():
+            base.__setitem__(container, name, item)
+    elif isinstance(container, (list, collections.deque)):
+        base = list if isinstance(container, list) else collections.deque
+        base.clear(container)
+        base.extend(container, items)
+    for name, value in attributes.items():
+        object.__setattr__(container, name, value)
 
 
 def restore_value(live_object: Any, saved: Any) -> Any:

@@ -12,7 +12,8 @@ from raylaunch.state._entries.generators import (
     reseed_generators,
     set_generator_states,
 )
-from raylaunch.state._entries.replay import EntryBackup, Loan, end_loans, get_entry_generators, set_entry_generators
+from raylaunch.state._entries.loans import Loans
+from raylaunch.state._entries.replay import EntryBackup, get_entry_generators, set_entry_generators
 from raylaunch.state._format import NO_LOOP, Structure
 from raylaunch.state._loop.status import LoopStatus
 from raylaunch.state._messages import Messages
@@ -41,7 +42,7 @@ class Replay:
             status.position = replace(status.position, epoch_generators=None)
         #: While an epoch's prologue is replayed, this holds the global generators and the entries from before that.
         self._before_replay: tuple[dict[str, Any], EntryBackup] | None = None
-        self._loans: list[Loan] = []
+        self._loans: Loans | None = None
 
     def restore_generators(self) -> None:
         if self._saved_generators is None:
@@ -56,7 +57,7 @@ class Replay:
         contents = self._contents
         position = self._status.position
         self.finish_step()  # A `break` may have ended the previous epoch's last step.
-        self._loans = []
+        self._loans = None
         if not position.samples:
             self._status.position = replace(
                 position,
@@ -78,10 +79,11 @@ class Replay:
             return
         generators, backup = self._before_replay
         self._before_replay = None
-        self._loans = backup.undo_changes(messages)
+        backup.undo_changes(messages)
+        self._loans = backup.loans
         set_generator_states(generators)
 
     def finish_step(self) -> None:
-        """After a replay, give back the tensors and arrays that this step has replaced in the entries."""
-        if self._loans:
-            self._loans = end_loans(self._loans, self._contents.entries | self._contents.per_rank)
+        """After a replay, give back the objects that this step has replaced in the entries."""
+        if self._loans is not None:
+            self._loans.give_back_replaced(self._contents.entries | self._contents.per_rank)

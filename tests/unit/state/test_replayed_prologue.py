@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import dataclasses
 import random
 
 import numpy as np
@@ -146,6 +147,93 @@ def test_each_epoch_begins_with_the_value_that_the_program_assigns(tmp_path, ini
 
     run(tmp_path, pause_at=1)
     assert run(tmp_path) == run(None)
+
+
+@dataclasses.dataclass
+class Counts:
+    steps: int = 0
+
+
+@pytest.mark.parametrize(
+    ("initial", "advance"),
+    [
+        pytest.param([], lambda value: [*value, len(value)], id="list"),
+        pytest.param({"steps": 0}, lambda value: {"steps": value["steps"] + 1}, id="dict"),
+        pytest.param({0}, lambda value: value | {len(value)}, id="set"),
+        pytest.param(Counts(), lambda value: Counts(value.steps + 1), id="dataclass"),
+        pytest.param(
+            ([0], {"a": torch.ones(1)}), lambda value: ([1, *value[0]], {"a": value[1]["a"] + 1}), id="nested"
+        ),
+    ],
+)
+def test_each_epoch_begins_with_the_container_that_the_program_assigns(tmp_path, initial, advance):
+    def run(path, pause_at=None):
+        constant = copy.deepcopy(initial)
+        with contextlib.suppress(raylaunch.PlannedExit), raylaunch.State({"value": 0, "log": []}, path=path) as state:
+            loader = state.loader(range(3), 1)
+            for _ in state.epochs(2):
+                state["value"] = constant
+                for _ in loader:
+                    state["value"] = advance(state["value"])
+                    state["log"].append(repr(state["value"]))
+                    if state.step == pause_at:
+                        state.pause()
+            return state["log"], repr(constant)
+
+    run(tmp_path, pause_at=1)
+    assert run(tmp_path) == run(None)
+
+
+def test_each_epoch_begins_with_the_buffer_that_the_program_assigns(tmp_path):
+    def run(path, pause_at=None):
+        model = nn.Module()
+        model.initial = torch.ones(2)
+        model.register_buffer("hidden", torch.zeros(2))
+        with contextlib.suppress(raylaunch.PlannedExit), raylaunch.State({"model": model}, path=path) as state:
+            loader = state.loader(range(3), 1)
+            for _ in state.epochs(2):
+                model.hidden = model.initial
+                for _ in loader:
+                    model.hidden = model.hidden * 2
+                    if state.step == pause_at:
+                        state.pause()
+        return model.hidden.tolist()
+
+    run(tmp_path, pause_at=1)
+    assert run(tmp_path) == [8, 8]
+
+
+class Episodes:
+    def __init__(self):
+        self.finished = []
+
+    def state_dict(self):
+        return {"finished": self.finished}
+
+    def load_state_dict(self, state):
+        self.finished = state["finished"]
+
+
+@pytest.mark.parametrize("begin", [lambda: [0], lambda: torch.zeros(1)], ids=["list", "tensor"])
+def test_a_value_that_a_step_hands_to_an_object_keeps_its_contents(tmp_path, begin):
+    def run(path, pause_at=None):
+        episodes = Episodes()
+        entries = {"episodes": episodes, "episode": None}
+        with contextlib.suppress(raylaunch.PlannedExit), raylaunch.State(entries, path=path) as state:
+            loader = state.loader(range(4), 1)
+            for _ in state.epochs(2):
+                state["episode"] = begin()
+                for index, _ in loader:
+                    state["episode"][0] += 1
+                    if index == 2:
+                        episodes.finished.append(state["episode"])
+                        state["episode"] = begin()
+                    if state.step == pause_at:
+                        state.pause()
+        return [int(episode[0]) for episode in episodes.finished]
+
+    run(tmp_path, pause_at=1)
+    assert run(tmp_path) == [3, 3]
 
 
 def test_a_node_without_free_memory_keeps_the_copy_in_a_file(tmp_path, monkeypatch):
