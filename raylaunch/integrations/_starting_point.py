@@ -61,6 +61,7 @@ def check_same_data(
     *,
     path: object,
     is_finished: bool,
+    name: str = "data",
     is_temporary: bool = False,
     accepts_change: bool = False,
 ) -> None:
@@ -73,7 +74,7 @@ def check_same_data(
             the training run is finished and `is_temporary`, which means that `--resume-trainer` has saved it. Or the
             run is new, and `accepts_change` is false.
     """
-    part = find_other_part(digest, saved=saved_digest)
+    part = find_other_part(digest, saved=saved_digest, name=name)
     if part is None:
         return
     if is_restart() and (is_finished or follows_other_call(path)):
@@ -105,7 +106,7 @@ def check_same_data(
 
 def refuse_lowered_limit(limit: int | None, *, count: int, unit: str, path: object, ignored: Collection[str]) -> None:
     """Raise `StateError` if the program would get the weights of a longer training than it has asked for."""
-    if limit is not None and 0 < limit < count:
+    if limit is not None and 0 < limit < count and not is_restart():
         refuse_mistake(
             "total",
             f"the training run in {path} has begun {count} {unit}, but the program's limit is {limit}. For a"

@@ -69,6 +69,17 @@ def test_lightning_refuses_a_limit_below_the_saved_training(train, tmp_path, lim
     assert run(1, ignore_warnings=["total"]) == run(2) == weights
 
 
+@pytest.mark.parametrize(("limit", "low", "enough"), [("max_epochs", 1, 2), ("max_steps", 3, 4)])
+def test_lightnings_fallback_refuses_a_limit_below_the_saved_training(train, tmp_path, limit, low, enough):
+    trainings = importlib.import_module("tests.frameworks.programs.lightning_trainings")
+    with pytest.raises(trainings.CrashError):  # An epoch has three steps.
+        train("Streaming", tmp_path, trainings.crashes_at(("training", 4)), options={})
+    with pytest.raises(StateError, match=rf'limit is {low}.*ignore_warnings=\["total"\]'):
+        train("Streaming", tmp_path, options={}, **{limit: low})
+    assert train("Streaming", tmp_path, options={"ignore_warnings": ["total"]}, **{limit: low})["steps"][0] == 4
+    assert train("Streaming", tmp_path, options={}, **{limit: enough})["steps"][0] >= 4
+
+
 def test_a_reference_model_that_trainers_checkpoints_omit_is_refused():
     from raylaunch.integrations.transformers._contents import refuse_moving_reference
 
@@ -159,5 +170,6 @@ def test_an_uninitialized_cache_is_accepted_but_other_samples_are_refused(tmp_pa
         with pytest.raises(StateError, match=r'seed.*hyperparameter_policy="saved"'):
             new_run(value=1.0, garbage=-2.0, seed=2)
         assert new_run(value=1.0, garbage=-2.0, seed=2, policy="saved") == 4
+    if framework != "lightning":
         with pytest.raises(StateError, match=r'4 steps.*limit is 3.*ignore_warnings=\["total"\]'):
             new_run(value=1.0, garbage=-2.0, seed=1, max_steps=3)

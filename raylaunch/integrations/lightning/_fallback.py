@@ -8,7 +8,8 @@ checkpoint is never loaded.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+import functools
+from collections.abc import Callable, Collection
 from typing import Any
 
 from fsspec.core import url_to_fs
@@ -22,6 +23,7 @@ from raylaunch.integrations._starting_point import (
     announce_abandoned_copy,
     is_new_choice,
     is_restart_of,
+    refuse_lowered_limit,
     warn_if_request_is_superseded,
 )
 from raylaunch.integrations.lightning._files import exists, identify_request, is_last_checkpoint, read_json, write_json
@@ -63,6 +65,7 @@ class CheckpointFallback:
         index: The result of `read_index`.
         save_interval_seconds: See `Snapshots`.
         keep: The number of checkpoints to keep in `path`.
+        ignored: The `ignore_warnings` of `Snapshots`.
     """
 
     def __init__(
@@ -74,6 +77,7 @@ class CheckpointFallback:
         index: dict[str, Any] | None,
         save_interval_seconds: SaveInterval,
         keep: int,
+        ignored: Collection[str],
     ) -> None:
         self._trainer = trainer
         self._path = path
@@ -81,6 +85,7 @@ class CheckpointFallback:
         self._saver = FallbackSaver(save_interval_seconds, write=self._write, discard=self._discard, commit=self.record)
         self._saver.open()
         self._keep = keep
+        self._ignored = ignored
         #: The checkpoints, from the oldest to the newest.
         self._checkpoints: list[dict[str, Any]] = [] if index is None else index["checkpoints"]
         self._is_complete = False
@@ -139,18 +144,33 @@ class CheckpointFallback:
         if request is not None and newest["step"] > user_step:
             warn_if_request_is_superseded(user_path, step=newest["step"], path=self._path)
 
+        self._refuse_lowered_limits(newest)
         # This training run wrote the file, so it is safe to unpickle.
         load(newest["url"], weights_only=False)
         if newest["has_stopped_early"] or is_restart_of(newest["stopped_in_run"]):
             self._trainer.should_stop = True
 
+    def _refuse_lowered_limits(self, checkpoint: dict[str, Any]) -> None:
+        trainer = self._trainer
+        refuse = functools.partial(refuse_lowered_limit, path=self._path, ignored=self._ignored)
+        # With several optimizers, the last batch may exceed an unchanged limit.
+        if trainer.max_steps != checkpoint.get("max_steps", trainer.max_steps):
+            refuse(trainer.max_steps, count=checkpoint["step"], unit="steps")
+        # Lightning itself refuses a limit below the number of finished epochs.
+        epoch = checkpoint.get("unfinished_epoch")
+        if epoch is not None and epoch == trainer.max_epochs:
+            refuse(trainer.max_epochs, count=epoch + 1, unit="epochs")
+
     def record(self, filepath: Any) -> None:
         """Add a checkpoint to the index, after all ranks have written it."""
         trainer = self._trainer
         url = absolute_url(filepath)
+        has_ended = self._is_complete or trainer.current_epoch == trainer.max_epochs
         newest = {
             "url": url,
             "step": trainer.global_step,
+            "max_steps": trainer.max_steps,
+            "unfinished_epoch": None if has_ended else trainer.current_epoch,
             "has_stopped_early": self._is_complete and has_stopped_early(trainer),
             "stopped_in_run": stopped_run(trainer) if self._is_complete else None,
         }

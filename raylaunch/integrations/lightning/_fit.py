@@ -563,6 +563,7 @@ class FitHandler:
             index=index,
             save_interval_seconds=self._state_options["save_interval_seconds"],
             keep=self._state_options["keep"],
+            ignored=self._state_options["ignore_warnings"],
         )
         if has_progress:
             self._fallback.save()

@@ -31,6 +31,7 @@ from raylaunch.integrations._starting_point import (
     announce_abandoned_copy,
     check_same_data,
     is_new_choice,
+    refuse_lowered_limit,
     warn_if_request_is_superseded,
 )
 from raylaunch.integrations.transformers._checkpoints import (
@@ -97,13 +98,14 @@ def train_with_checkpoints(
     if branch.request is not None and checkpoint is not None and checkpoint != requested_checkpoint:
         warn_if_request_is_superseded(requested, step=checkpoint.step, path=directory)
     policy = state_options["hyperparameter_policy"]
+    ignored = state_options["ignore_warnings"]
     initial_layout, accumulation = _choose_layout(
-        trainer, checkpoint, requested=requested, policy=policy, ignored=state_options["ignore_warnings"]
+        trainer, checkpoint, requested=requested, policy=policy, ignored=ignored
     )
     counts = StartingPoint(layout=initial_layout, checkpoint=checkpoint).counts(args, policy=policy)
     with override_attributes(args, **counts["values"]):
         settings = _initial_settings(trainer, checkpoint, requested=requested, policy=policy)
-    refuse_moving_reference(trainer, ignored=state_options["ignore_warnings"])
+    refuse_moving_reference(trainer, ignored=ignored)
 
     # The program may shard its data itself, so the digests of different world sizes have no key in common.
     name = f"data of {args.world_size} ranks"
@@ -120,7 +122,8 @@ def train_with_checkpoints(
                 checkpoint.data_digest,
                 digest,
                 path=directory,
-                is_finished=checkpoint.is_complete or is_stopped,
+                is_finished=checkpoint.step >= checkpoint.max_steps or is_stopped,
+                name=name,
                 is_temporary=getattr(trainer, UNMODIFIED_FLAG, False),
                 accepts_change=policy != "error",
             )
@@ -128,6 +131,9 @@ def train_with_checkpoints(
     # Only checkpoints written under `train` record a layout. Any other checkpoint is loaded as Trainer would load it.
     is_from_raylaunch = checkpoint is not None and checkpoint.layout is not None
     begin_fallback(directory, has_resumed=is_from_raylaunch)
+    # From a checkpoint that the user has named, Trainer may exceed its limit, as without raylaunch.
+    is_named = branch.request is not None and checkpoint == requested_checkpoint
+    saved_steps = 0 if checkpoint is None or is_named else min(checkpoint.step, checkpoint.max_steps)
     callback = _FallbackCallback(
         trainer,
         layout=initial_layout,
@@ -135,6 +141,9 @@ def train_with_checkpoints(
         settings=settings,
         is_resumed=is_from_raylaunch,
         branch={"name": branch.name, "data_digest": digest},
+        check_limit=functools.partial(
+            refuse_lowered_limit, count=saved_steps, unit="steps", path=args.output_dir, ignored=ignored
+        ),
         write_branch=functools.partial(branch.write, directory, new_start=checkpoint if is_abandoning else None),
     )
     missing = missing_attributes(trainer, *SAVING_ATTRIBUTES)
@@ -159,11 +168,9 @@ def train_with_checkpoints(
         if checkpoint is not None:
             warn_once(f"continuing from {checkpoint.path}", topic=checkpoint.path)
             checkpoint.warn_if_weights_only()
-            if not missing_attributes(trainer, "set_initial_training_values"):
-                # From a checkpoint that the user has named, Trainer may make one more step, as without raylaunch.
-                is_named = branch.request is not None and checkpoint == requested_checkpoint
-                if is_stopped or not is_named or is_restart():
-                    stack.enter_context(skip_training_if_finished(trainer, checkpoint.step, is_stopped=is_stopped))
+            may_skip = is_stopped or not is_named or is_restart()
+            if may_skip and not missing_attributes(trainer, "set_initial_training_values"):
+                stack.enter_context(skip_training_if_finished(trainer, checkpoint.step, is_stopped=is_stopped))
 
         trainer.add_callback(callback)
         stack.callback(trainer.remove_callback, callback)
@@ -313,10 +320,12 @@ class _FallbackCallback(TrainerCallback):  # type: ignore[misc]
         settings: dict[str, Any],
         is_resumed: bool,
         branch: dict[str, Any],
+        check_limit: Callable[[int], None],
         write_branch: Callable[[], None],
     ) -> None:
         self._trainer = trainer
         self._branch = branch
+        self._check_limit = check_limit
         self._write_branch = write_branch
         self._layout = layout
         self._counts = counts
@@ -325,6 +334,7 @@ class _FallbackCallback(TrainerCallback):  # type: ignore[misc]
 
     def on_train_begin(self, _args: Any, state: Any, _control: Any, **_: Any) -> None:
         """Record the layout and the settings, and restore the callbacks' states, such as early stopping's counter."""
+        self._check_limit(state.max_steps)
         record_layout(state, self._layout, counts=self._counts)
         state.stateful_callbacks[SETTINGS_KEY] = self._settings
         state.stateful_callbacks[BRANCH_KEY] = self._branch

@@ -81,11 +81,11 @@ def without_changed_parts(digest: dict[str, str], dataset: Any, *, name: str = "
     return dict(digest.items() & data_digest(dataset, name=name).items())
 
 
-def find_other_part(digest: Mapping[str, str], *, saved: Mapping[str, str | None]) -> str | None:
+def find_other_part(digest: Mapping[str, str], *, saved: Mapping[str, str | None], name: str = "data") -> str | None:
     """Name a part that differs. A list of files has two digests, and one of them must match."""
     for key, part in digest.items():
         if key in saved and set(part.split()).isdisjoint(str(saved[key]).split()):
-            attribute, _, kind = key.partition(" ")
+            attribute, _, kind = key.replace(name, "data", 1).partition(" ")
             return f"{attribute}'s length or Subset" if kind == "split" else attribute
     return None
 
