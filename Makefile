@@ -28,6 +28,8 @@ PARALLEL := -n 2 --dist loadfile --no-loadscope-reorder --max-worker-restart=0 -
 PYTEST := $(BIN)/pytest $(PARALLEL)
 # Each target runs its tests of the first tier. With NIGHTLY=1, the target also runs its tests with the mark `nightly`.
 TIER := $(if $(NIGHTLY),(nightly or not nightly),not nightly)
+# tests/gpu has no marks, because `make test-gpu` runs all of it. On simulated GPUs, the first tier has two of its tests.
+GPU_TIER := $(if $(NIGHTLY),,-k "actors or fsdp2")
 
 .PHONY: help demo examples test test-integration test-all test-hosts test-slurm slurm-packages test-s3 test-cuda test-gpu install-gpu-tests test-beside-gpus soak test-frameworks matrix bench lint types docs test-dist clean
 
@@ -124,7 +126,7 @@ $(MINIO)/bin/minio: | $(READY)
 
 test-cuda: $(CUDA_READY)  ## torch's CUDA build on simulated GPUs: needs gcc and 6 GB of disk
 	$(CUDA_VENV)/bin/pytest $(PARALLEL) -m "$(TIER)" tests/cuda
-	env -u CUDA_VISIBLE_DEVICES $(WORKSTATION) 2 $(CUDA_VENV)/bin/pytest $(PARALLEL) --dist load tests/gpu
+	env -u CUDA_VISIBLE_DEVICES $(WORKSTATION) 2 $(CUDA_VENV)/bin/pytest $(PARALLEL) --dist load $(GPU_TIER) tests/gpu
 
 # The GPUs and their driver are checked first, so that a machine that can't run the tests needn't install 6 GB.
 test-gpu:  ## train, kill and resume on two real GPUs, and print a table for a bug report

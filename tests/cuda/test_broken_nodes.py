@@ -51,6 +51,7 @@ def test_a_function_runs_on_other_nodes(start, nodes, broken, caplog):
     assert not run.events("WorkerFailed"), "the run has waited until the agent gave up"
 
 
+@pytest.mark.nightly
 def test_a_run_waits_for_the_fabric_manager_of_a_node_that_it_needs(start, broken, caplog):
     run = start(gpu_in_use, on=["two", "three"], num_workers=4)
     run.wait_until(lambda: "fabric manager" in caplog.text, "the console names the problem")

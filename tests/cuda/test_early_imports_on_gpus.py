@@ -29,6 +29,7 @@ while context.restart_count < 2:
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.nightly
 def test_the_next_spare_repeats_the_earlier_imports(cluster, start, tmp_path, monkeypatch, caplog):
     packages = tmp_path / "site-packages"
     packages.mkdir()

@@ -82,6 +82,7 @@ def summary(result):
 
 
 @pytest.mark.matrix
+@pytest.mark.nightly
 def test_both_trainers_keep_the_same_best_checkpoints_after_a_kill(fit, programs, tmp_path):
     results = {
         module: fit(module, programs.train, {"kill_at": 3}, max_failures=1, run_config=best_two())

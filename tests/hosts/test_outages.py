@@ -63,7 +63,8 @@ def signal_processes(hosts: Hosts, host: int, name: str, *, containing: str = ""
     hosts.run(host, ["bash", "-c", f"kill -{name} {pids}"])
 
 
-@pytest.mark.parametrize("seconds", [15, pytest.param(150, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("seconds", [15, 150])
+@pytest.mark.nightly
 def test_a_job_outlasts_a_cut(hosts, seconds):
     job = Job(hosts(2))
     job.hosts.cut(2)

@@ -7,12 +7,14 @@ import os
 import subprocess
 import sys
 
+import pytest
 import ray
 
 from tests.helpers.harness import eventually
 from tests.helpers.jobs import processes_with
 
 
+@pytest.mark.nightly
 def test_the_doctor_checks_this_machine(empty_machine):
     environment = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"}
     command = [sys.executable, "-m", "raylaunch", "doctor", "--json"]

@@ -49,7 +49,8 @@ class Server:
         pass
 
 
-@pytest.mark.parametrize("other_job", ["their-job", pytest.param("actor", marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("other_job", ["their-job", "actor"])
+@pytest.mark.nightly
 def test_a_run_gives_a_node_back_and_grows_again(two_nodes, start, tmp_path, caplog, other_job):
     enough = tmp_path / "enough"
     run = start(train_until, args=(enough,), num_workers=(1, 2), resources_per_worker=WHOLE_NODE)

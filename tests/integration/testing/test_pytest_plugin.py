@@ -29,6 +29,7 @@ def test_what_is_imported():
     assert one.outcomes() == {"test_what_is_imported": "PASSED"}, one.said()
 
 
+@pytest.mark.nightly
 def test_the_example_of_the_page(start_pytest):
     """The files of docs/how-to/testing.md, unchanged."""
     blocks = re.findall(r"```python\n# (\w+\.py)\n(.*?)```", PAGE.read_text(), flags=re.DOTALL)
