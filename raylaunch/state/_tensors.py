@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeGuard
 
 import torch
 import torch.distributed as dist
+import xxhash
 
 from raylaunch._internal.failures.errors import StateError
 from raylaunch._internal.private_apis import torch_private
@@ -319,6 +320,16 @@ def digest_all(tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
     for gpu in {tensor.device for tensor in tensors.values() if tensor.is_cuda}:
         torch.cuda.current_stream(gpu).synchronize()
     return {key: zlib.crc32(ctypes.string_at(data.data_ptr(), data.nbytes)) for key, data in summaries.items()}
+
+
+def checksum_all(tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
+    """Like `digest_all`, but faster in host memory. The result depends on the device, so it must not be stored."""
+    checksums = {}
+    for key, tensor in tensors.items():
+        if tensor.is_cpu and tensor.numel():
+            data = tensor if tensor.is_contiguous() and not tensor.is_conj() else raw_bytes(tensor)
+            checksums[key] = xxhash.xxh3_64_intdigest(memory_of(data))
+    return checksums | digest_all({key: tensor for key, tensor in tensors.items() if key not in checksums})
 
 
 def _summarize(tensor: torch.Tensor) -> torch.Tensor:

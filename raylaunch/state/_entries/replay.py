@@ -27,7 +27,7 @@ from raylaunch.state._format import Structure
 from raylaunch.state._messages import Messages
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._snapshots.memory import NoMemoryError, require_memory
-from raylaunch.state._tensors import Chunk, digest_all, local_shard, memory_key, raw_bytes, text_digest
+from raylaunch.state._tensors import Chunk, checksum_all, local_shard, memory_key, raw_bytes, text_digest
 
 
 class EntryBackup:
@@ -181,7 +181,7 @@ def _chunks(traversal: EntryTraversal) -> list[Chunk]:
 
 
 def _digests(traversal: EntryTraversal) -> dict[str, int]:
-    return digest_all({chunk.leaf.key: chunk.tensor for chunk in _chunks(traversal)})
+    return checksum_all({chunk.leaf.key: chunk.tensor for chunk in _chunks(traversal)})
 
 
 def _fingerprints(traversal: EntryTraversal, digests: Mapping[str, int]) -> set[tuple[str, Hashable]]:

@@ -19,7 +19,6 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 import torch
-import xxhash
 from torch import nn
 
 from raylaunch._internal.failures.errors import StateError
@@ -27,7 +26,7 @@ from raylaunch.state import _tree
 from raylaunch.state._entries import loaders, objects
 from raylaunch.state._entries.capture import EntryTraversal, is_array
 from raylaunch.state._format import GpuTensor, Leaf, Property, SavedContainer, SavedObject, SavedValue, Structure
-from raylaunch.state._tensors import TensorDescriber, digest, is_sharded, local_shard, memory_key, memory_of, raw_bytes
+from raylaunch.state._tensors import TensorDescriber, checksum_all, is_sharded, local_shard, memory_key
 
 
 class Restoration:
@@ -265,7 +264,7 @@ class Restoration:
 
     def apply(self, entries: dict[str, Any], per_rank: dict[str, Any]) -> None:
         """Restore the entries from the filled targets. Raise `StateError` if an object rejects its saved state."""
-        self._digests = {key: _checksum(local_shard(target)) for key, target in self.targets.items()}
+        self._digests = checksum_all({key: local_shard(target) for key, target in self.targets.items()})
         with torch.no_grad():
             for leaf in self._leaves.values():
                 self._restored_objects[id(leaf)] = self._restore_tensor(leaf)
@@ -395,15 +394,7 @@ class Restoration:
             return "is sharded differently"
         if local.stride() != target.stride() or local.is_cpu != target.is_cpu:
             local = torch.empty_like(target).copy_(local)
-        return None if _checksum(local) == self._digests[saved.key] else "has other values"
-
-
-def _checksum(tensor: torch.Tensor) -> int:
-    """Return a checksum of a plain tensor. In host memory, one pass of a hash is faster than the sums of `digest`."""
-    if not (tensor.is_cpu and tensor.numel()):
-        return digest(tensor)
-    data = tensor if tensor.is_contiguous() and not tensor.is_conj() else raw_bytes(tensor)
-    return xxhash.xxh3_64_intdigest(memory_of(data))
+        return None if checksum_all({saved.key: local})[saved.key] == self._digests[saved.key] else "has other values"
 
 
 def is_comparable(value: Any) -> bool:
