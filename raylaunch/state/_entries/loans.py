@@ -7,19 +7,26 @@ later epochs assign again. So the object is only *lent*, and regains its own val
 
 from __future__ import annotations
 
+import weakref
 from collections import deque
 from collections.abc import Iterator, Mapping
+from types import ModuleType
 from typing import Any
 
 import torch
-from torch import nn
 from torch.optim import Optimizer
+from torch.utils.data import Dataset
 
 from raylaunch.state import _tree
 from raylaunch.state._entries import objects
 from raylaunch.state._entries.capture import EntryTraversal, is_array
 from raylaunch.state._entries.restore import refill, restore_value
 from raylaunch.state._tensors import PLAIN_TYPES
+
+#: An object that a step has moved behind this many others keeps its value, because each step would have to search it.
+_SEARCH_LIMIT = 10_000
+#: A dead proxy raises an error even in `isinstance`.
+_SKIPPED_TYPES = _tree.SCALAR_TYPES | set(weakref.ProxyTypes)
 
 
 class Loans:
@@ -30,27 +37,33 @@ class Loans:
         #: An object in an entry may keep a constant in an attribute. That place doesn't prolong the constant's loan.
         self._earlier_places = {(key, _address(value)) for key, value in _walk(entries)}
         self._loans: list[_Loan] = []
+        self._lent_keys: set[str] = set()
 
     def lend(self, entries: Mapping[str, Any], traversal: EntryTraversal) -> None:
         """Record the values of the objects that the replay has put into these entries."""
         addresses = _restored_addresses(traversal) - self._restored_addresses
-        new_objects = {id(value): value for _, value in _walk(entries) if _address(value) in addresses}
-        self._loans = [_Loan(value) for value in new_objects.values() if is_writable(value)]
+        new_objects = {key: value for key, value in _walk(entries) if _address(value) in addresses}
+        self._lent_keys = set(new_objects)
+        distinct_objects = {id(value): value for value in new_objects.values()}.values()
+        self._loans = [_Loan(value) for value in distinct_objects if is_writable(value)]
 
     def give_back_replaced(self, entries: Mapping[str, Any]) -> None:
         """End the loans of the objects that have left the entries."""
         if not self._loans:
             return
         missing_addresses = {_address(loan.value) for loan in self._loans}
-        for key, value in _walk(entries):
+        still_lent = set()
+        for count, (key, value) in enumerate(_walk(entries)):
             address = _address(value)
-            if (key, address) not in self._earlier_places:
-                missing_addresses.discard(address)
-            if not missing_addresses:
-                return
+            if address in missing_addresses and (key, address) not in self._earlier_places:
+                missing_addresses.remove(address)
+                if count < _SEARCH_LIMIT or key in self._lent_keys:
+                    still_lent.add(address)
+                if not missing_addresses:
+                    break
 
         ended = [loan for loan in self._loans if _address(loan.value) in missing_addresses]
-        self._loans = [loan for loan in self._loans if _address(loan.value) not in missing_addresses]
+        self._loans = [loan for loan in self._loans if _address(loan.value) in still_lent]
         for loan in ended:
             loan.give_back()
 
@@ -87,33 +100,34 @@ def is_writable(value: Any) -> bool:
 def _walk(entries: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """Yield the key and the value of everything that can be lent, with the shallow values first.
 
-    This calls no `state_dict`, which may be a collective. It reads an object's attributes instead, because a step may
-    hand a lent list to a replay buffer, which must not see it change.
+    This calls no `state_dict`, which may be a collective. It follows all attributes instead, because a step may hand a
+    lent list to a replay buffer, which must not see it change.
     """
     seen_ids = set()
     pending = deque([("", entries)])
     while pending:
         prefix, owner = pending.popleft()
         for name, value in _parts(owner):
-            if type(value) in _tree.SCALAR_TYPES:
+            if type(value) in _SKIPPED_TYPES:
                 continue
             if _can_be_lent(value):
                 yield f"{prefix}{name}", value
-            has_parts = not isinstance(value, torch.Tensor) and (
-                _tree.is_container(value) or objects.is_stateful(value)
-            )
-            if has_parts and id(value) not in seen_ids:
+            if _is_searched(value) and id(value) not in seen_ids:
                 seen_ids.add(id(value))
                 pending.append((f"{prefix}{name}.", value))
 
 
 def _parts(owner: Any) -> Iterator[tuple[Any, Any]]:
-    if isinstance(owner, nn.Module):
-        yield from owner.named_buffers(remove_duplicate=False)
-    elif not (isinstance(owner, Optimizer) or (objects.is_stateful(owner) and objects.is_loader(owner))):
-        items = _tree.items_of(owner)
-        yield from items.items() if isinstance(items, dict) else enumerate(items)
-        yield from _tree.attributes_of(owner).items()
+    items = _tree.items_of(owner)
+    yield from items.items() if isinstance(items, dict) else enumerate(items)
+    yield from _tree.attributes_of(owner).items()
+
+
+def _is_searched(value: Any) -> bool:
+    # An entry may refer to its State, through which the search would find the loans themselves.
+    is_own = str(type(value).__module__).startswith("raylaunch.")
+    is_data = isinstance(value, Dataset) and not objects.is_stateful(value)
+    return not (is_own or is_data or isinstance(value, torch.Tensor | Optimizer | type | ModuleType))
 
 
 def _can_be_lent(value: Any) -> bool:
@@ -130,4 +144,8 @@ def _address(value: Any) -> int:
     """Return a number that identifies an object, and that is equal for all views of a tensor or an array."""
     if isinstance(value, torch.Tensor):
         return int(value.untyped_storage().data_ptr())
-    return id(value.base if is_array(value) and value.base is not None else value)
+    if not is_array(value):
+        return id(value)
+    # Numpy's `base` is the array that owns the memory, or a tensor after `Tensor.numpy`.
+    has_base = is_array(value.base) or isinstance(value.base, torch.Tensor)
+    return _address(value.base) if has_base else int(value.ctypes.data)

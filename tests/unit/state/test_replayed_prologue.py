@@ -4,6 +4,8 @@ import contextlib
 import copy
 import dataclasses
 import random
+import types
+import weakref
 
 import numpy as np
 import pytest
@@ -192,6 +194,7 @@ def test_each_epoch_begins_with_the_buffer_that_the_program_assigns(tmp_path):
         with contextlib.suppress(raylaunch.PlannedExit), raylaunch.State({"model": model}, path=path) as state:
             loader = state.loader(range(3), 1)
             for _ in state.epochs(2):
+                vars(model).update(state=state, dead_parent=weakref.proxy(nn.Module()))
                 model.hidden = model.initial
                 for _ in loader:
                     model.hidden = model.hidden * 2
@@ -208,14 +211,21 @@ class Episodes:
         self.finished = []
 
     def state_dict(self):
-        return {"finished": self.finished}
+        return {"finished": [episode.rewards for episode in self.finished]}
 
     def load_state_dict(self, state):
-        self.finished = state["finished"]
+        self.finished = [types.SimpleNamespace(rewards=rewards) for rewards in state["finished"]]
 
 
-@pytest.mark.parametrize("begin", [lambda: [0], lambda: torch.zeros(1)], ids=["list", "tensor"])
-def test_a_value_that_a_step_hands_to_an_object_keeps_its_contents(tmp_path, begin):
+@pytest.mark.parametrize(
+    ("begin", "convert"),
+    [
+        pytest.param(lambda: [0], lambda value: value, id="list"),
+        pytest.param(lambda: torch.zeros(1), torch.Tensor.numpy, id="tensor"),
+        pytest.param(lambda: np.zeros(1), torch.from_numpy, id="array"),
+    ],
+)
+def test_a_value_that_a_step_hands_to_an_object_keeps_its_contents(tmp_path, begin, convert):
     def run(path, pause_at=None):
         episodes = Episodes()
         entries = {"episodes": episodes, "episode": None}
@@ -226,11 +236,11 @@ def test_a_value_that_a_step_hands_to_an_object_keeps_its_contents(tmp_path, beg
                 for index, _ in loader:
                     state["episode"][0] += 1
                     if index == 2:
-                        episodes.finished.append(state["episode"])
+                        episodes.finished.append(types.SimpleNamespace(rewards=convert(state["episode"])))
                         state["episode"] = begin()
                     if state.step == pause_at:
                         state.pause()
-        return [int(episode[0]) for episode in episodes.finished]
+        return [int(episode.rewards[0]) for episode in episodes.finished]
 
     run(tmp_path, pause_at=1)
     assert run(tmp_path) == [3, 3]
