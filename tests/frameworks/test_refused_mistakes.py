@@ -80,6 +80,16 @@ def test_lightnings_fallback_refuses_a_limit_below_the_saved_training(train, tmp
     assert train("Streaming", tmp_path, options={}, **{limit: enough})["steps"][0] >= 4
 
 
+def test_lightnings_fallback_counts_only_the_epochs_with_a_trained_batch(train, tmp_path):
+    trainings = importlib.import_module("tests.frameworks.programs.lightning_trainings")
+    with pytest.raises(trainings.CrashError):
+        train("Streaming", tmp_path, trainings.crashes_at(("training", 3)), options={"save_interval_seconds": 0})
+    assert train("Streaming", tmp_path, options={}, max_epochs=1)["steps"][0] == 3
+    assert train("Streaming", tmp_path, options={}, max_steps=4)["steps"][0] == 4
+    with pytest.raises(StateError, match=r"2 epochs.*limit is 1"):
+        train("Streaming", tmp_path, options={}, max_epochs=1)
+
+
 def test_a_reference_model_that_trainers_checkpoints_omit_is_refused():
     from raylaunch.integrations.transformers._contents import refuse_moving_reference
 

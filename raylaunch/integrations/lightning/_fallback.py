@@ -88,6 +88,9 @@ class CheckpointFallback:
         self._ignored = ignored
         #: The checkpoints, from the oldest to the newest.
         self._checkpoints: list[dict[str, Any]] = [] if index is None else index["checkpoints"]
+        self._resumed_checkpoint: dict[str, Any] = {}
+        #: The number of epochs in which a batch has been trained.
+        self._begun_epochs = 0
         self._is_complete = False
         #: The result of `identify_request`, first in the run that has written the index, and then in this run.
         self._request: str | None = None if index is None else index.get("request")
@@ -144,33 +147,31 @@ class CheckpointFallback:
         if request is not None and newest["step"] > user_step:
             warn_if_request_is_superseded(user_path, step=newest["step"], path=self._path)
 
-        self._refuse_lowered_limits(newest)
+        self._resumed_checkpoint = newest
+        self._begun_epochs = newest.get("begun_epochs", 0)
         # This training run wrote the file, so it is safe to unpickle.
         load(newest["url"], weights_only=False)
         if newest["has_stopped_early"] or is_restart_of(newest["stopped_in_run"]):
             self._trainer.should_stop = True
 
-    def _refuse_lowered_limits(self, checkpoint: dict[str, Any]) -> None:
+    def refuse_lowered_limits(self) -> None:
+        """Raise `StateError` if the checkpoint that `resume` has chosen is beyond the program's limits."""
         trainer = self._trainer
         refuse = functools.partial(refuse_lowered_limit, path=self._path, ignored=self._ignored)
+        refuse(trainer.max_epochs, count=self._begun_epochs, unit="epochs")
         # With several optimizers, the last batch may exceed an unchanged limit.
-        if trainer.max_steps != checkpoint.get("max_steps", trainer.max_steps):
-            refuse(trainer.max_steps, count=checkpoint["step"], unit="steps")
-        # Lightning itself refuses a limit below the number of finished epochs.
-        epoch = checkpoint.get("unfinished_epoch")
-        if epoch is not None and epoch == trainer.max_epochs:
-            refuse(trainer.max_epochs, count=epoch + 1, unit="epochs")
+        if trainer.max_steps != self._resumed_checkpoint.get("max_steps", trainer.max_steps):
+            refuse(trainer.max_steps, count=self._resumed_checkpoint["step"], unit="steps")
 
     def record(self, filepath: Any) -> None:
         """Add a checkpoint to the index, after all ranks have written it."""
         trainer = self._trainer
         url = absolute_url(filepath)
-        has_ended = self._is_complete or trainer.current_epoch == trainer.max_epochs
         newest = {
             "url": url,
             "step": trainer.global_step,
             "max_steps": trainer.max_steps,
-            "unfinished_epoch": None if has_ended else trainer.current_epoch,
+            "begun_epochs": self._begun_epochs,
             "has_stopped_early": self._is_complete and has_stopped_early(trainer),
             "stopped_in_run": stopped_run(trainer) if self._is_complete else None,
         }
@@ -214,6 +215,7 @@ class CheckpointFallback:
             save=self.save,
             agree=bool if has_process_group else trainer.strategy.broadcast,
         )
+        self._begun_epochs = trainer.current_epoch + 1
 
     def save(self, prefix: str = "step") -> None:
         """Try to write a checkpoint for the current step, unless the latest checkpoint already has the same name."""

@@ -243,7 +243,9 @@ class FitHandler:
             saved=saved, program=self.fallback_settings, policy=policy, requested=self._user_ckpt_path
         )
         self.fallback_settings |= saved  # Later checkpoints must name the values that really apply.
-        restore_training_state()
+        restore_training_state()  # Lightning itself refuses most limits below the finished epochs.
+        assert self._fallback is not None
+        self._fallback.refuse_lowered_limits()
 
     def _prepare_user_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Adapt the user's checkpoint and the Trainer to the current world size, before Lightning resumes from it."""
