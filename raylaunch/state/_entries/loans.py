@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 from torch.optim import Optimizer
-from torch.utils.data import Dataset
+from torch.utils.data import DataLoader, Sampler
 
 from raylaunch.state import _tree
 from raylaunch.state._entries import objects
@@ -119,15 +119,17 @@ def _walk(entries: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 
 def _parts(owner: Any) -> Iterator[tuple[Any, Any]]:
     items = _tree.items_of(owner)
-    yield from items.items() if isinstance(items, dict) else enumerate(items)
+    if isinstance(items, dict):
+        yield from items.items()
+    elif not set(map(type, items)) <= _SKIPPED_TYPES:  # This is much faster for a long history of numbers.
+        yield from enumerate(items)
     yield from _tree.attributes_of(owner).items()
 
 
 def _is_searched(value: Any) -> bool:
     # An entry may refer to its State, through which the search would find the loans themselves.
     is_own = str(type(value).__module__).startswith("raylaunch.")
-    is_data = isinstance(value, Dataset) and not objects.is_stateful(value)
-    return not (is_own or is_data or isinstance(value, torch.Tensor | Optimizer | type | ModuleType))
+    return not (is_own or isinstance(value, torch.Tensor | Optimizer | DataLoader | Sampler | type | ModuleType))
 
 
 def _can_be_lent(value: Any) -> bool:
