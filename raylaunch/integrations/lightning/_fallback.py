@@ -8,7 +8,6 @@ checkpoint is never loaded.
 from __future__ import annotations
 
 import contextlib
-import functools
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -23,11 +22,16 @@ from raylaunch.integrations._starting_point import (
     announce_abandoned_copy,
     is_new_choice,
     is_restart_of,
-    refuse_lowered_limit,
     warn_if_request_is_superseded,
 )
 from raylaunch.integrations.lightning._files import exists, identify_request, is_last_checkpoint, read_json, write_json
-from raylaunch.integrations.lightning._support import CONNECTOR_NAMES, has_stopped_early, stopped_run, wrap_method
+from raylaunch.integrations.lightning._support import (
+    CONNECTOR_NAMES,
+    has_stopped_early,
+    refuse_lowered_limits,
+    stopped_run,
+    wrap_method,
+)
 from raylaunch.state._checkpoints.urls import describe_error
 from raylaunch.state._pacing import SaveInterval
 
@@ -154,14 +158,18 @@ class CheckpointFallback:
         if newest["has_stopped_early"] or is_restart_of(newest["stopped_in_run"]):
             self._trainer.should_stop = True
 
-    def refuse_lowered_limits(self) -> None:
+    def check_limits(self) -> None:
         """Raise `StateError` if the checkpoint that `resume` has chosen is beyond the program's limits."""
-        trainer = self._trainer
-        refuse = functools.partial(refuse_lowered_limit, path=self._path, ignored=self._ignored)
-        refuse(trainer.max_epochs, count=self._begun_epochs, unit="epochs")
-        # With several optimizers, the last batch may exceed an unchanged limit.
-        if trainer.max_steps != self._resumed_checkpoint.get("max_steps", trainer.max_steps):
-            refuse(trainer.max_steps, count=self._resumed_checkpoint["step"], unit="steps")
+        checkpoint = self._resumed_checkpoint
+        if "max_steps" in checkpoint:
+            refuse_lowered_limits(
+                self._trainer,
+                begun_epochs=self._begun_epochs,
+                step=checkpoint["step"],
+                saved_max_steps=checkpoint["max_steps"],
+                path=self._path,
+                ignored=self._ignored,
+            )
 
     def record(self, filepath: Any) -> None:
         """Add a checkpoint to the index, after all ranks have written it."""

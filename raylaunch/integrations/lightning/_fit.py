@@ -41,7 +41,6 @@ from raylaunch.integrations._starting_point import (
     is_new_choice,
     is_restart_of,
     prefers_state,
-    refuse_lowered_limit,
     warn_if_policy_is_ignored,
     warn_if_request_is_superseded,
 )
@@ -245,7 +244,7 @@ class FitHandler:
         self.fallback_settings |= saved  # Later checkpoints must name the values that really apply.
         restore_training_state()  # Lightning itself refuses most limits below the finished epochs.
         assert self._fallback is not None
-        self._fallback.refuse_lowered_limits()
+        self._fallback.check_limits()
 
     def _prepare_user_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Adapt the user's checkpoint and the Trainer to the current world size, before Lightning resumes from it."""
@@ -376,17 +375,16 @@ class FitHandler:
             self._refuse_lowered_limits(progress)
 
     def _refuse_lowered_limits(self, progress: FitProgress) -> None:
-        trainer = self._trainer
-        refuse = functools.partial(
-            refuse_lowered_limit, path=self._path, ignored=self._state_options["ignore_warnings"]
-        )
         is_in_epoch = progress.is_in_epoch and progress.loop[_support.BATCH_PROGRESS]["current"]["completed"] > 0
-        begun_epochs = progress.loop["epoch_progress"]["current"]["processed"] + is_in_epoch
-        refuse(trainer.max_epochs, count=begun_epochs, unit="epochs")
-        # With several optimizers, the last batch may exceed an unchanged limit.
         saved_counts = progress.position.get("counts", self._size_adapter.counts)
-        if trainer.max_steps != saved_counts["values"].get("max_steps"):
-            refuse(trainer.max_steps, count=progress.global_step, unit="steps")
+        _support.refuse_lowered_limits(
+            self._trainer,
+            begun_epochs=progress.loop["epoch_progress"]["current"]["processed"] + is_in_epoch,
+            step=progress.global_step,
+            saved_max_steps=saved_counts["values"].get("max_steps"),
+            path=self._path,
+            ignored=self._state_options["ignore_warnings"],
+        )
 
     def on_train_epoch_start(self) -> None:
         """Continue a pending resume, and record the generator states and the numbers of parameter groups.

@@ -133,6 +133,16 @@ def has_stopped_in_epoch(trainer: Any) -> bool:
     return bool(batches.current.completed < trainer.num_training_batches)
 
 
+def refuse_lowered_limits(
+    trainer: Any, *, begun_epochs: int, step: int, saved_max_steps: int | None, path: str, ignored: Collection[str]
+) -> None:
+    """Raise `StateError` if the saved training is beyond the trainer's `max_epochs` or `max_steps`."""
+    refuse_lowered_limit(trainer.max_epochs, count=begun_epochs, unit="epochs", path=path, ignored=ignored)
+    # With several optimizers, the last batch may exceed an unchanged limit.
+    if trainer.max_steps != saved_max_steps:
+        refuse_lowered_limit(trainer.max_steps, count=step, unit="steps", path=path, ignored=ignored)
+
+
 def stopped_run(trainer: Any) -> str | None:
     """Return the run's ID if the program has asked for a stop. Such a stop holds for the restarts of that run."""
     return get_context().run_id if trainer.should_stop else None
