@@ -30,14 +30,13 @@ def test_nccl_waits_for_30_minutes_by_default(start):
 @pytest.mark.parametrize(
     ("backend", "is_connected"),
     [
-        pytest.param("gloo", True, id="gloo"),
+        pytest.param("gloo", True, id="gloo", marks=pytest.mark.nightly),
         pytest.param("nccl", True, id="watchdog"),
         # In its first collective, NCCL waits in torch's store.
-        pytest.param("nccl", False, id="store"),
+        pytest.param("nccl", False, id="store", marks=pytest.mark.nightly),
     ],
 )
 @pytest.mark.usefixtures("asynchronous_gpus")
-@pytest.mark.nightly
 def test_a_timeout_names_its_option(start, backend, is_connected):
     run = start(
         prepare_data_forever,

@@ -36,7 +36,8 @@ def test_the_next_spare_repeats_the_earlier_imports(cluster, start, tmp_path, mo
     (packages / "slow_metrics.py").write_text(NOTE)
     (packages / "quantization.py").write_text(f"import torch\ntorch.cuda.init(){NOTE}")
     monkeypatch.syspath_prepend(packages)
-    run = start(exec, args=(PROGRAM, {}), preload=("torch", "slow_metrics", "quantization"))
+    preload = ("torch", "slow_metrics", "quantization")
+    run = start(exec, args=(PROGRAM, {}), preload=preload, spares="auto", max_restarts="auto")
 
     # In the first generation, the rank and two spares import. Later, no spare tries the second library again.
     for generation, import_count in ((1, 3), (2, 4)):
