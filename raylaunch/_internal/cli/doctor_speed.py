@@ -18,7 +18,6 @@ import os
 import re
 import statistics
 import tempfile
-import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -164,12 +163,10 @@ def _watching(nodes: Group) -> Iterator[None]:
         os._exit(1)
 
     context = get_context()
-    timer = threading.Timer(ALL_REDUCE_TIMEOUT, give_up)
-    timer.start()
     if context.local_rank == 0:
         context.report({"unfinished_group": nodes})
-    yield
-    timer.cancel()
+    with calling_if_slow(give_up, seconds=ALL_REDUCE_TIMEOUT):
+        yield
     if context.local_rank == 0:
         context.report({"unfinished_group": ()})
 

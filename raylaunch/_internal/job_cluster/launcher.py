@@ -7,7 +7,6 @@ import functools
 import os
 import socket
 import subprocess
-import time
 from collections import deque
 from collections.abc import Callable
 
@@ -76,9 +75,9 @@ def _interrupt_waiting_launchers(job: Job, signals: deque[int]) -> None:
     with contextlib.suppress(OSError, subprocess.SubprocessError):
         subprocess.run(["scancel", "--signal=INT", step.name], timeout=SCANCEL_TIMEOUT, check=True)
         # This launcher receives the signal too, and must still have its handler then.
-        deadline = Deadline(SCANCEL_TIMEOUT)
-        while not signals and not deadline.has_passed:
-            time.sleep(POLL_INTERVAL)
+        for _ in Deadline(SCANCEL_TIMEOUT).polls(POLL_INTERVAL):
+            if signals:
+                break
 
 
 def _claim_endpoint(job: Job, claim: socket.socket) -> bool:

@@ -1,7 +1,7 @@
 """The command-line options of `raylaunch run`, as tables from which `parser.py` builds the parser.
 
 The tables contain the options of torchrun from torch 2.9 to 2.16, and additional options for Ray. A test compares them
-with torch's parser. That parser isn't used directly, because importing torch takes 1.5 s, and because its help
+with torch's parser. That parser isn't used directly, because importing torch is slow, and because its help
 describes rendezvous backends that raylaunch doesn't use.
 """
 

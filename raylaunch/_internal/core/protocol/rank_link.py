@@ -5,6 +5,7 @@ is therefore chosen by the state in which it must still work.
 
 **While the rank's main thread is ours,** the agent calls it: through Ray for an actor, and through the forkserver's
 connection for a fork (`worker_calls.py`). These calls take a worker from its start to its result, one at a time.
+`forks/messages.py` frames a fork's messages, and a fork returns its pickled result in a memfd.
 
 **While the program runs,** the main thread is the user's, and each side has one server for the other's requests:
 
@@ -36,7 +37,12 @@ process. The code passes the path of the exit record around, and derives the oth
     PID-START.trace    a trace, until `raylaunch profile` has read it
 
 The rest of the directory belongs to the whole node: the agent's and the forkservers' sockets, the file of reports, the
-links to snapshots, the relays' markers, the kept sources and the records of imports.
+links to snapshots, the relays' markers, the kept sources and the records of imports. These files serve later workers:
+
+    call.pickle                the function and its arguments, from which each fork loads them
+    needs-rank-MODULE          a module in `preload` has read a variable like RANK, so it isn't imported early
+    initializes-cuda.MODULE    an early import has initialized CUDA
+    RECORD.MODULE              a spare hasn't finished this import from a record of imports
 
 Messages to the rank
 --------------------

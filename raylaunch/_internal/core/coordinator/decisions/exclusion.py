@@ -45,7 +45,7 @@ MAX_DOUBLINGS = 5
 #: The duration of the first exclusion if workers can't start. Their next attempt interrupts no training, and the cause
 #: may be a short outage of a file server. The value is chosen, not measured.
 START_EXCLUSION_SECONDS = 120.0
-#: How long to wait for Ray to place replacement bundles before a node is readmitted. Ray needs about 5 ms.
+#: How long to wait for Ray to place replacement bundles before a node is readmitted.
 REPLACEMENT_WAIT_SECONDS = 0.3
 #: How long the other nodes may take to raise the same exception. The comparison must end before an agent kills
 #: the ranks of an ended generation on its own.
