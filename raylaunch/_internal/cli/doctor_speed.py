@@ -28,6 +28,7 @@ import ray
 
 from raylaunch._context import get_context
 from raylaunch._deadlines import Deadline
+from raylaunch._internal.core.system.timer import calling_if_slow
 
 if TYPE_CHECKING:
     from torch import Tensor

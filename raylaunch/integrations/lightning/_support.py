@@ -11,11 +11,12 @@ import contextlib
 import functools
 import inspect
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 from raylaunch._context import get_context
 from raylaunch.integrations._attributes import is_instance_by_name, missing_attributes, override_attributes
+from raylaunch.integrations._starting_point import refuse_lowered_limit
 
 #: The Trainer attributes that control which checkpoint Lightning loads. Even the fallback needs these attributes.
 CONNECTOR_NAMES = (
