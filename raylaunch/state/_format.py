@@ -242,6 +242,9 @@ class Structure(_Record):
     changed_requires_grad: dict[str, bool] = field(default_factory=dict)
     #: The keys of the optimizers of which each rank has saved its own state (see `_entries/divided.py`).
     divided_optimizers: frozenset[str] = frozenset()
+    #: The places whose objects the steps have replaced in this epoch, each with its object's new place in the same
+    #: entry, or None (see `_entries/epoch_objects.py`).
+    epoch_moves: dict[str, str | None] = field(default_factory=dict)
 
     def select(self, names: Collection[str]) -> Structure:
         """Return a structure that has only the entries with the given names."""

@@ -8,7 +8,9 @@ The entries are the program's own objects, such as the model and the optimizer. 
     captured.py         divides the captured chunks among the ranks that save them
     restore.py          applies a saved tree to the entries
     replay.py           undoes the changes of the code above an epoch's inner loop when a resume repeats it
-    loans.py            gives a constant that such code has put into an entry its own value back
+    replayed_objects.py decides which of that code's objects receive saved values
+    epoch_objects.py    records for that decision which objects the steps have replaced
+    places.py           finds the objects in the entries without calling `state_dict`
     objects.py          handles the special cases of modules and optimizers
     parameters.py       restores the loop's changes of `requires_grad`, and checks ties, shapes and dtypes
     frozen.py           verifies the parameters that `skip_frozen` omits

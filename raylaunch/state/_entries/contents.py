@@ -34,6 +34,7 @@ from raylaunch.state._entries.capture import EntryTraversal, InitialInventory
 from raylaunch.state._entries.captured import CapturedState
 from raylaunch.state._entries.differing import find_differing_keys
 from raylaunch.state._entries.divided import DividedOptimizers
+from raylaunch.state._entries.epoch_objects import EpochObjects
 from raylaunch.state._entries.frozen import SkippedParameters
 from raylaunch.state._entries.generators import get_generator_states
 from raylaunch.state._entries.hyperparameters import Hyperparameters, Policy
@@ -147,6 +148,7 @@ class StateContents:
         self._initially_infinite_keys: set[str] = set()
         self.hyperparameters = Hyperparameters(hyperparameter_policy, world_size=peers.size, messages=messages)
         self._initial_buffer_layouts: dict[str, str] = {}
+        self.epoch_objects = EpochObjects()
         self.parameter_changes = ParameterChanges(messages)
         self.loaders = StatefulLoaders(rank=peers.rank, messages=messages)
         self._peers = peers
@@ -415,6 +417,7 @@ class StateContents:
             frozen=self._skipped.checksums,
             stages=self.stages.first_ranks,
             divided_optimizers=frozenset(self._divided.keys),
+            epoch_moves=self.epoch_objects.find_moves(self.entries | self.per_rank),
         )
         try:
             pickled_structure = _tree.dumps(structure, self._inventory.definitions)

@@ -19,15 +19,15 @@ import torch.distributed as dist
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state import _tree
 from raylaunch.state._entries import objects
-from raylaunch.state._entries.capture import EntryTraversal, is_array, is_random_generator
+from raylaunch.state._entries.capture import EntryTraversal, is_random_generator
 from raylaunch.state._entries.contents import StateContents, garbage_collector_paused
-from raylaunch.state._entries.loans import Loans, is_writable
+from raylaunch.state._entries.replayed_objects import ReplayedObjects
 from raylaunch.state._entries.restore import Restoration, restore_value
 from raylaunch.state._format import Structure
 from raylaunch.state._messages import Messages
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._snapshots.memory import NoMemoryError, require_memory
-from raylaunch.state._tensors import Chunk, checksum_all, local_shard, memory_key, raw_bytes, text_digest
+from raylaunch.state._tensors import Chunk, checksum_all, local_shard, raw_bytes, text_digest
 
 
 class EntryBackup:
@@ -40,9 +40,7 @@ class EntryBackup:
         traversal = contents.traverse_afresh()
         digests = _digests(traversal)
         self._fingerprints = _fingerprints(traversal, digests)
-        self._forms = _forms(traversal)
-        #: The caller must call its `give_back_replaced` after each step of this epoch.
-        self.loans = Loans(contents.entries | contents.per_rank, traversal)
+        self._objects = ReplayedObjects(contents, traversal)
         self._requires_grad = {key: tensor.requires_grad for key, tensor in traversal.trainable.items()}
         self._definitions = traversal.definitions
         structure = Structure(
@@ -77,8 +75,9 @@ class EntryBackup:
 
     @garbage_collector_paused()
     def undo_changes(self, messages: Messages) -> None:
-        """Load the copy into the entries that have changed. An object that has replaced another one keeps its place."""
+        """Load the copy into the entries that have changed."""
         contents = self._contents
+        self._objects.protect_constants()
         traversal = contents.traverse_afresh()
         for key in self._requires_grad.keys() & traversal.trainable.keys():
             traversal.trainable[key].requires_grad_(self._requires_grad[key])
@@ -96,18 +95,9 @@ class EntryBackup:
             _refuse(messages, f"{', '.join(sorted(names))}, but {failures[0]}. Set TMPDIR to a larger disk")
             return
 
-        forms = _forms(traversal)
-        traversal.mutable = {
-            key: item
-            for key, item in traversal.mutable.items()
-            if forms[key] == self._forms.get(key) and is_writable(item)
-        }
-        entries = contents.entries | contents.per_rank
-        self.loans.lend({name: entries[name] for name in names & entries.keys()}, traversal)
+        traversal.mutable, keys_by_memory = self._objects.choose_receivers(traversal)
         try:
-            restoration = Restoration(
-                structure, traversal, contents.describer, keys_by_memory=_keys_by_memory(traversal)
-            )
+            restoration = Restoration(structure, traversal, contents.describer, keys_by_memory=keys_by_memory)
         except StateError as error:
             _refuse(
                 messages,
@@ -191,24 +181,6 @@ def _fingerprints(traversal: EntryTraversal, digests: Mapping[str, int]) -> set[
         tensor_digests = tuple(digests[leaf.key] for leaf in _tree.leaves({name: node}))
         fingerprints.add((name, (_tree.dumps(node, traversal.definitions), tensor_digests)))
     return fingerprints
-
-
-def _keys_by_memory(traversal: EntryTraversal) -> dict[Any, str]:
-    """Return the key under which each tensor's memory is stored. Another saved tensor must not be loaded into it."""
-    leaves = _tree.flatten(traversal.entries | traversal.per_rank)
-    return {memory_key(traversal.tensors[key]): leaf.key for key, leaf in leaves if key in traversal.tensors}
-
-
-def _forms(traversal: EntryTraversal) -> dict[str, Any]:
-    """Describe, by key, what must be unchanged for an object to be restored in place."""
-    keys_by_memory = _keys_by_memory(traversal)
-    forms: dict[str, Any] = {}
-    for key, value in traversal.mutable.items():
-        if isinstance(value, torch.Tensor):  # The prologue may have assigned another entry's tensor.
-            forms[key] = keys_by_memory.get(memory_key(value)) if value.numel() else key
-        else:
-            forms[key] = (value.dtype, value.shape) if is_array(value) else type(value)
-    return forms
 
 
 def _copy(chunks: list[Chunk], *, local_world_size: int) -> dict[str, torch.Tensor]:

@@ -278,7 +278,6 @@ class TrainingLoop:
                 raise
             ends_step = (index + 1) % source.batches_per_step == 0
             if ends_step:
-                self._replay.finish_step()
                 self._counter.finish_step()
             else:
                 self.checks.refuse_update_inside_step()

@@ -12,7 +12,7 @@ from raylaunch.state._entries.generators import (
     reseed_generators,
     set_generator_states,
 )
-from raylaunch.state._entries.loans import Loans
+from raylaunch.state._entries.places import find_places
 from raylaunch.state._entries.replay import EntryBackup, get_entry_generators, set_entry_generators
 from raylaunch.state._format import NO_LOOP, Structure
 from raylaunch.state._loop.status import LoopStatus
@@ -42,7 +42,8 @@ class Replay:
             status.position = replace(status.position, epoch_generators=None)
         #: While an epoch's prologue is replayed, this holds the global generators and the entries from before that.
         self._before_replay: tuple[dict[str, Any], EntryBackup] | None = None
-        self._loans: Loans | None = None
+        if saved is not None:
+            contents.epoch_objects.saved_moves = saved.epoch_moves
 
     def restore_generators(self) -> None:
         if self._saved_generators is None:
@@ -56,8 +57,6 @@ class Replay:
         """Record the generators of a new epoch. After a resume in the middle of an epoch, return to that record."""
         contents = self._contents
         position = self._status.position
-        self.finish_step()  # A `break` may have ended the previous epoch's last step.
-        self._loans = None
         if not position.samples:
             self._status.position = replace(
                 position,
@@ -74,16 +73,12 @@ class Replay:
         set_entry_generators(restored_entries, position.epoch_entry_generators or {})
 
     def end_prologue(self, messages: Messages) -> None:
-        """If a prologue was replayed, undo its effect on the global generators and on the entries."""
+        """Note the objects in the entries. After a replay, undo its effect on the entries and the global generators."""
+        contents = self._contents
+        contents.epoch_objects.remember(find_places(contents.entries | contents.per_rank))
         if self._before_replay is None:
             return
         generators, backup = self._before_replay
         self._before_replay = None
         backup.undo_changes(messages)
-        self._loans = backup.loans
         set_generator_states(generators)
-
-    def finish_step(self) -> None:
-        """After a replay, give back the objects that this step has replaced in the entries."""
-        if self._loans is not None:
-            self._loans.give_back_replaced(self._contents.entries | self._contents.per_rank)

@@ -1,0 +1,97 @@
+"""Decides which objects receive the saved values when the replay of a prologue is undone.
+
+An object that the replay has left in its place is restored in place. An object that the replay has put somewhere
+stands for the first attempt's object, so it receives the value from where that object was at the save. If the steps
+had replaced that object, it stays untouched, and the entry gets a new object.
+"""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+import torch
+from torch import nn
+
+from raylaunch.state import _tree
+from raylaunch.state._entries.capture import EntryTraversal, is_array
+from raylaunch.state._entries.contents import StateContents
+from raylaunch.state._entries.places import find_places, identity
+from raylaunch.state._tensors import memory_key
+
+
+class ReplayedObjects:
+    """Create this object before the replay, with a traversal of the entries, and call its methods afterwards."""
+
+    def __init__(self, contents: StateContents, traversal: EntryTraversal) -> None:
+        self._contents = contents
+        self._moves = dict(contents.epoch_objects.saved_moves)
+        self._forms = {key: _form(value) for key, value in traversal.mutable.items()}
+        self._identities = {key: identity(value) for key, value in traversal.mutable.items()}
+        #: These references keep the replay from reusing an address.
+        self._places = find_places(contents.entries | contents.per_rank)
+        first_keys = {value: key for key, value in reversed(self._identities.items())}
+        #: The traversal's key of the object in each place. Keys and names differ in lists and in stateful objects.
+        self._saved_keys: dict[str | None, str | None] = {
+            name: first_keys.get(place.identity) for name, place in self._places.items()
+        }
+
+    def protect_constants(self) -> None:
+        """Put copies into the places where loading would otherwise write into an object that must stay untouched."""
+        earlier_places = self._places
+        self._places = find_places(self._contents.entries | self._contents.per_rank)
+        for name, place in self._places.items():
+            earlier = earlier_places.get(name)
+            if name not in self._moves or (earlier is not None and earlier.identity == place.identity):
+                continue
+            value = place.value
+            if earlier is not None and earlier.value is value and isinstance(value, torch.Tensor):
+                value.data = value.detach().clone()  # The replay has assigned the constant to `data`.
+                del self._moves[name]
+            elif place.is_in_stateful_object() and not isinstance(value, nn.Parameter):
+                place.assign(value.clone() if isinstance(value, torch.Tensor) else copy.copy(value))
+
+    def choose_receivers(self, traversal: EntryTraversal) -> tuple[dict[str, Any], dict[Any, str]]:
+        """Return the objects to restore in place by key, and the value for `Restoration.keys_by_memory`."""
+        live = traversal.mutable
+        unmoved = [(key, value) for key, value in live.items() if identity(value) == self._identities.get(key)]
+        receivers = {key: value for key, value in unmoved if self._fits(value, key)}
+        module_tensors = [tensor for key, tensor in traversal.tensors.items() if key not in live]
+        taken = set(map(identity, [*receivers.values(), *module_tensors]))
+        leaves = _tree.flatten(traversal.entries | traversal.per_rank)
+        keys_by_memory = {
+            memory_key(traversal.tensors[key]): leaf.key for key, leaf in leaves if key in traversal.tensors
+        }
+
+        def receive(key: str | None, value: Any) -> None:
+            if key is not None and identity(value) not in taken and self._fits(value, key):
+                receivers[key] = value
+                taken.add(identity(value))
+                if isinstance(value, torch.Tensor):
+                    keys_by_memory.pop(memory_key(value), None)
+
+        for name, place in self._places.items():
+            receive(self._saved_keys.get(self._moves.get(name, name)), place.value)
+        # A list that the replay has extended at its front has places that the saved state lacks.
+        kept = {place.identity for name, place in self._places.items() if name not in self._moves}
+        for key, value in live.items():
+            if identity(value) in kept:
+                receive(key, value)
+        return receivers, keys_by_memory
+
+    def _fits(self, value: Any, key: str) -> bool:
+        return _form(value) == self._forms.get(key) and _is_writable(value)
+
+
+def _form(value: Any) -> Any:
+    """Return what must be unchanged for an object to be restored in place."""
+    if isinstance(value, torch.Tensor):
+        return torch.Tensor
+    return (value.dtype, value.shape) if is_array(value) else type(value)
+
+
+def _is_writable(value: Any) -> bool:
+    if isinstance(value, torch.Tensor):
+        # The elements of an expanded tensor share their memory.
+        return all(size < 2 or stride for size, stride in zip(value.shape, value.stride(), strict=True))
+    return bool(value.flags.writeable) if is_array(value) else not isinstance(value, tuple)
