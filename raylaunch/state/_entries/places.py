@@ -111,7 +111,8 @@ def _search(entry: Place) -> Iterator[Place]:
             remaining -= 0 if is_module else len(parts)
             for selector, child in parts:
                 if type(child) not in _SKIPPED_TYPES:
-                    pending.append(Place(f"{place.name}.{selector}", entry.name, child, place, selector, is_attribute))
+                    name = f"{place.name}.{selector}"
+                    pending.append(Place(name, entry.name, child, place, selector=selector, is_attribute=is_attribute))
 
 
 def _items(value: Any, *, limit: int) -> list[tuple[Any, Any]]:
