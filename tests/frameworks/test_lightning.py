@@ -78,6 +78,22 @@ def test_a_complete_training_continues_only_with_a_larger_limit(trainings, tmp_p
     assert trainings.train("Model", tmp_path, options={}, max_epochs=3) == expected
 
 
+@pytest.mark.usefixtures("saves_every_step")
+def test_a_validation_interval_may_be_a_duration(trainings, tmp_path):
+    interval = {"seconds": 0}  # Lightning then validates after each batch.
+    expected = trainings.train("Model", tmp_path / "plain", options=None, val_check_interval=interval)
+    crash(trainings, "Model", tmp_path, 3, val_check_interval=interval)
+    assert expected["counts"]["validations"] == 10
+    assert trainings.train("Model", tmp_path, options={}, val_check_interval=interval) == expected
+
+
+@pytest.mark.parametrize(("first", "second", "validations"), [(2, {"seconds": 0}, 2 + 5), ({"seconds": 0}, 2, 5 + 2)])
+def test_a_new_run_may_change_between_a_number_and_a_duration(trainings, tmp_path, first, second, validations):
+    trainings.train("Model", tmp_path, options={}, max_epochs=1, val_check_interval=first)
+    outcome = trainings.train("Model", tmp_path, options={}, val_check_interval=second)
+    assert outcome["counts"]["validations"] == validations
+
+
 def test_a_larger_max_steps_continues_within_the_epoch(trainings, tmp_path):
     expected = trainings.train("Model", tmp_path / "plain", options=None, max_steps=7)
     first = trainings.train("Model", tmp_path, options={}, max_steps=2)

@@ -99,6 +99,19 @@ def test_counts_that_follow_the_world_size_are_scaled_once(cluster, tmp_path, si
     assert outcome["counts"]["validations"] == expected["counts"]["validations"]
 
 
+@pytest.mark.parametrize(("interval", "validations"), [({"hours": 1}, 0), (6, 2)])
+def test_a_training_that_validates_by_time_can_be_resized(cluster, tmp_path, interval, validations):
+    """The program computes its accumulation for the current size, so a new number refers to that size too."""
+    first = {"val_check_interval": {"hours": 1}, "accumulate_grad_batches": 1, "max_epochs": 2}
+    second = {"val_check_interval": interval, "accumulate_grad_batches": 2, "max_epochs": 2}
+    expected = cluster.run("ab", train, "Resizable", tmp_path / "plain", options=None, agents=False, **first)[0]
+    assert isinstance(cluster.run("ab", train, "Resizable", tmp_path, leaves_at=6, **first)[0], int)
+    outcome = cluster.run("a", train, "Resizable", tmp_path, **second)[0]
+
+    assert outcome["weights"] == pytest.approx(expected["weights"], abs=1e-5)
+    assert outcome["counts"]["validations"] == validations
+
+
 @pytest.mark.parametrize(
     ("name", "sizes", "arguments"),
     [

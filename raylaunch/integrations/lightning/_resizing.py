@@ -48,8 +48,12 @@ class WorldSizeAdapter:
         #: The value to which this class has set `accumulate_grad_batches`, or None if it hasn't set a value.
         self._accumulation: int | None = None
 
+    def _setting(self, name: str) -> Any:
+        """Return a Trainer's setting, or None for a `val_check_interval` that is a duration and so has no attribute."""
+        return getattr(self._trainer, name, None)
+
     def _choose_counts(self, *, saved: Counts | None) -> Counts:
-        program = {name: getattr(self._trainer, name) for name in _STEP_COUNTS + _BATCH_COUNTS}
+        program = {name: self._setting(name) for name in _STEP_COUNTS + _BATCH_COUNTS}
         policy = self._options["hyperparameter_policy"]
         return keep_counts(program, saved=saved, world_size=self.world_size, policy=policy)
 
@@ -59,7 +63,7 @@ class WorldSizeAdapter:
         self.counts = self._choose_counts(saved=saved)
         values = self.counts["values"]
         for name, value in values.items():
-            old_value = saved["values"].get(name, value)
+            old_value = saved["values"].get(name, 0)  # A duration isn't saved, so a number in its place is an edit.
             if name in _BATCH_COUNTS and isinstance(value, int) and value != old_value:
                 # A program that computes its accumulation for the current size does the same with an edited count.
                 has_derived_accumulation = self.user_accumulation * self.world_size == batches_per_step
@@ -150,7 +154,7 @@ class WorldSizeAdapter:
 
         # At this world size, `ResumableBatchSampler` applies the limit instead of Lightning.
         _support.override(self._undo, trainer, "limit_train_batches", 1.0)
-        if isinstance(trainer.val_check_interval, int):
+        if isinstance(self._setting("val_check_interval"), int):
             interval = self._scale_interval(trainer.val_check_interval, initial_world_size=initial_world_size)
             _support.override(self._undo, trainer, "val_check_interval", interval)
 
@@ -186,7 +190,7 @@ class WorldSizeAdapter:
                 f" {initial_world_size} ranks, as the training began, and give the run that fixed size"
             )
 
-        epoch_fraction = trainer.val_check_interval
+        epoch_fraction = self._setting("val_check_interval")
         validates_within_epoch = isinstance(epoch_fraction, float) and epoch_fraction < 1
         if validates_within_epoch and trainer.val_check_batch is not None:
             initial_interval = max(1, int(batch_sampler.initial_batch_count() * epoch_fraction))
