@@ -94,6 +94,25 @@ def test_a_new_run_may_change_between_a_number_and_a_duration(trainings, tmp_pat
     assert outcome["counts"]["validations"] == validations
 
 
+@pytest.mark.usefixtures("saves_every_step")
+@pytest.mark.parametrize("reload_interval", [0, 1])
+def test_a_hook_may_raise_the_limit_on_epochs(trainings, tmp_path, reload_interval):
+    from lightning.pytorch.callbacks import LambdaCallback
+
+    def raise_limit(trainer, _):
+        trainer.fit_loop.max_epochs = 3
+
+    arguments = {
+        "max_epochs": 1,
+        "reload_dataloaders_every_n_epochs": reload_interval,
+        "callbacks": [LambdaCallback(on_train_start=raise_limit)],
+    }
+    expected = trainings.train("Model", tmp_path / "plain", options=None, **arguments)
+    crash(trainings, "Model", tmp_path, 7, **arguments)
+    assert trainings.train("Model", tmp_path, options={}, **arguments) == expected
+    assert trainings.train("Model", tmp_path, options={}, **arguments) == expected
+
+
 def test_a_larger_max_steps_continues_within_the_epoch(trainings, tmp_path):
     expected = trainings.train("Model", tmp_path / "plain", options=None, max_steps=7)
     first = trainings.train("Model", tmp_path, options={}, max_steps=2)

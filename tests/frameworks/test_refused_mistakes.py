@@ -69,6 +69,16 @@ def test_lightning_refuses_a_limit_below_the_saved_training(train, tmp_path, lim
     assert run(1, ignore_warnings=["total"]) == run(2) == weights
 
 
+def test_lightning_refuses_a_limit_below_the_epoch_of_a_reloaded_loader(train, tmp_path):
+    def run(max_epochs, **options):
+        return train("Model", tmp_path, options=options, max_epochs=max_epochs, reload_dataloaders_every_n_epochs=1)
+
+    expected = run(3)
+    with pytest.raises(StateError, match=r"3 epochs.*limit is 2"):
+        run(2)
+    assert run(2, ignore_warnings=["total"]) == run(3) == expected
+
+
 @pytest.mark.parametrize(("limit", "low", "enough"), [("max_epochs", 1, 2), ("max_steps", 3, 4)])
 def test_lightnings_fallback_refuses_a_limit_below_the_saved_training(train, tmp_path, limit, low, enough):
     trainings = importlib.import_module("tests.frameworks.programs.lightning_trainings")

@@ -372,7 +372,6 @@ class FitHandler:
                 check_same_data(
                     saved_digest, digest, path=self._path, is_finished=is_finished, accepts_change=accepts_change
                 )
-            self._refuse_lowered_limits(progress)
 
     def _refuse_lowered_limits(self, progress: FitProgress) -> None:
         is_in_epoch = progress.is_in_epoch and progress.loop[_support.BATCH_PROGRESS]["current"]["completed"] > 0
@@ -602,6 +601,7 @@ class FitHandler:
         if self._resume is not None:
             # The resume is still pending, so the loaded training had no steps left.
             progress = self._resume.progress
+            self._refuse_lowered_limits(progress)  # Not earlier, because `on_train_start` hooks may raise the limits.
             if progress.has_stopped_early:
                 advice = "It has stopped early, which is final"
             elif is_restart_of(progress.stopped_in_run):

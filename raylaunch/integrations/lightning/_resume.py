@@ -124,9 +124,12 @@ class PendingResume:
 
         # With `reload_dataloaders_every_n_epochs`, the loader may depend on the epoch. Let Lightning create the loader
         # in its original epoch. `on_train_start` then sets the real counters.
+        epoch = progress.loader_epoch
+        if 0 < trainer.max_epochs <= epoch:
+            epoch = trainer.max_epochs - 1  # Lightning would skip the whole loop, including `on_train_start`.
         epoch_counters = trainer.fit_loop.epoch_progress.current
-        epoch_counters.processed = progress.loader_epoch
-        epoch_counters.completed = progress.loader_epoch
+        epoch_counters.processed = epoch
+        epoch_counters.completed = epoch
 
     def on_train_start(self) -> None:
         """Restore the loop's counters, the validation loader, and any stop that still applies.
