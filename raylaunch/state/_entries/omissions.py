@@ -10,7 +10,10 @@ when a scheduler changes its learning rate.
 
 from __future__ import annotations
 
+import contextlib
 import gc
+import inspect
+import types
 import weakref
 from typing import Any
 
@@ -127,7 +130,7 @@ class OmissionCheck:
         self._messages.refuse_mistake(
             name,
             f"the {name} {type(value).__name__} is in no entry, and would begin again after a resume. Add it before the"
-            f' loop, as in state["{name}"] = {name}',
+            f' loop, as in state["{name}"] = {name}, and choose another path if this one has checkpoints',
             harmless_if=harmless_if,
         )
 
@@ -170,5 +173,10 @@ def _saved_children(value: Any) -> list[Any]:
         return [inner for inner in attributes if isinstance(inner, Optimizer) and inner.state is value.state]
     if isinstance(value, LRScheduler):
         return [inner for inner in attributes if not isinstance(inner, Optimizer)]
+    if isinstance(state_dict, types.FunctionType):  # The method may name a script's global optimizer.
+        with contextlib.suppress(ValueError):  # A variable of the closure has no value yet.
+            variables = inspect.getclosurevars(state_dict)
+            named = (*variables.nonlocals.values(), *variables.globals.values())
+            attributes += [item for item in named if issubclass(type(item), Optimizer | LRScheduler)]
     items = _tree.items_of(value)
     return [*attributes, *(items.values() if isinstance(items, dict) else items)]

@@ -106,6 +106,23 @@ def test_an_object_with_nothing_to_save_causes_no_message(tmp_path, caplog, kind
     assert (state.step, said(caplog)) == (6, [])
 
 
+def test_a_state_dict_may_reach_its_optimizer_through_a_variable(tmp_path):
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.Adam(model.parameters())
+
+    class Saved:
+        def state_dict(self):
+            return optimizer.state_dict()
+
+        def load_state_dict(self, state):
+            optimizer.load_state_dict(state)
+
+    with raylaunch.State({"model": model, "saved": Saved()}, path=tmp_path) as state:
+        for _ in state.steps(6):
+            update(model, optimizer)
+    assert state.step == 6
+
+
 @pytest.mark.parametrize("omitted", ["optimizer", "scheduler"])
 def test_the_repaired_program_can_use_the_same_path(tmp_path, omitted):
     for is_repaired in (False, True):
