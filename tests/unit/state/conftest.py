@@ -19,6 +19,9 @@ def forked_ranks():
         patch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
         multiprocessing.forkserver.ensure_running()
     yield
+    # The workers of an abandoned DataLoader have inherited the pipe whose closing ends the forkserver.
+    for process in multiprocessing.active_children():
+        process.terminate()
     multiprocessing.forkserver._forkserver._stop()
     multiprocessing.resource_tracker._resource_tracker._stop()
 
