@@ -42,6 +42,7 @@ from raylaunch.state._entries.objects import is_stateful
 from raylaunch.state._format import DataOrder
 from raylaunch.state._loader import Loader
 from raylaunch.state._loop.iteration import TrainingLoop
+from raylaunch.state._loop.status import LoopPhase
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages, announce_long_wait
 from raylaunch.state._pacing import SAVE_INTERVAL_SECONDS
 from raylaunch.state._peers import PEER_TIMEOUT, PeerGroup, require_descriptors
@@ -412,7 +413,7 @@ class State:
         Raises:
             StateError: `name` isn't a string or is the reserved name "raylaunch", or the value would replace a restored
                 object such as an optimizer before the loop. Or an added entry can't be restored in place, or doesn't
-                match the loaded state.
+                match the loaded state. Or the loop assigns an object with a `state_dict` to an entry that had none.
         """
         check_name(name)
         entries = self._dict_for_entry(name)
@@ -431,6 +432,8 @@ class State:
                 f"the entry {name!r} exists already, so the new {type(value).__name__} wouldn't be restored. Give the"
                 " State only the final object"
             )
+        if self._loop.status.phase is LoopPhase.RUNNING and is_stateful(value):
+            self._contents.require_object_from_set_up(name, value)
         entries[name] = value
 
     def __contains__(self, name: str) -> bool:

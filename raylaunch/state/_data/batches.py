@@ -185,6 +185,7 @@ class BatchSource:
 
         if is_new_run or self.position.initial_data is None:
             self._compare_data()
+        self.entries = []  # The loop may replace an entry, such as a copy of the model, which must then be freed.
 
     def _compare_data(self) -> None:
         """Refuse other data than the previous run began with, and record the present data for the next run."""

@@ -89,6 +89,13 @@ class InitialInventory:
         return key
 
 
+def new_object_error(key: str, value: Any) -> StateError:
+    return StateError(
+        f"{key} is a {type(value).__name__} that was added during training, so a new process has no object to load its"
+        " state into. Make it an entry before the loop, or add only a copy of its state_dict()"
+    )
+
+
 class EntryTraversal:
     """A single traversal of a rank's entries. Call `visit_entries`, and then read the results from the attributes.
 
@@ -297,10 +304,7 @@ class EntryTraversal:
         if self._inventory is not None and key not in self._inventory.stateful_keys:
             if scope.in_state_dict:
                 return value
-            raise StateError(
-                f"{key} is a {type(value).__name__} that was added during training, so a new process has no"
-                " object to load its state into. Make it an entry before the loop, or add only its state_dict()"
-            )
+            raise new_object_error(key, value)
 
         if not scope.in_state_dict:
             self.mutable[key] = value

@@ -30,8 +30,9 @@ from raylaunch._client import can_resize
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state import _tree
 from raylaunch.state._entries import objects
-from raylaunch.state._entries.capture import EntryTraversal, InitialInventory
+from raylaunch.state._entries.capture import EntryTraversal, InitialInventory, new_object_error
 from raylaunch.state._entries.captured import CapturedState
+from raylaunch.state._entries.classes import ClassCheck
 from raylaunch.state._entries.differing import find_differing_keys
 from raylaunch.state._entries.divided import DividedOptimizers
 from raylaunch.state._entries.epoch_objects import EpochObjects
@@ -150,6 +151,7 @@ class StateContents:
         self._initial_buffer_layouts: dict[str, str] = {}
         self.epoch_objects = EpochObjects()
         self.parameter_changes = ParameterChanges(messages)
+        self._classes = ClassCheck(messages, refuses_switches=not is_driven)
         self.loaders = StatefulLoaders(rank=peers.rank, messages=messages)
         self._peers = peers
         self._messages = messages
@@ -230,6 +232,7 @@ class StateContents:
             self.describer,
             keys_by_memory=self._loaded.keys_by_memory,
         )
+        self._classes.compare(selection, initial)
         restoration.fill_from(self._loaded.tensors)
         restoration.apply(self.entries, self.per_rank)
         self.loaders.states |= restoration.loader_states
@@ -281,6 +284,15 @@ class StateContents:
         self.parameter_changes.begin_loop(traversal)
 
     # -- the steps ---------------------------------------------------------------------------------------------------
+
+    def require_object_from_set_up(self, name: str, value: Any) -> None:
+        """Raise the error of the next save at once, if the loop assigns a stateful object to an entry that had none."""
+        assert self._inventory is not None
+        if name not in self._inventory.stateful_keys:
+            raise new_object_error(name, value)
+
+    def refuse_switched_classes(self) -> None:
+        self._classes.refuse_switches([self.entries, self.per_rank])
 
     def warn_about_pending_gradients(self) -> list[torch.Tensor]:
         """After a step without an update, warn once if parameters have gradients, and return these parameters."""
@@ -586,7 +598,7 @@ class StateContents:
             self.describer,
             late_leaves=_tree.leaves(late_nodes),
         )
-        self._warn_about_changed_classes(structure.properties, self._initial_traversal.properties)
+        self._classes.compare(structure, self._initial_traversal)
         self._skipped.require_saved_values(structure, self._initial_traversal)
         return restoration
 
@@ -610,14 +622,6 @@ class StateContents:
         added_keys = self._inventory.required_object_keys - structure.object_keys
         if added_keys:
             raise StateError(f"this State has the object {min(added_keys)}, but the saved state doesn't")
-
-    def _warn_about_changed_classes(self, saved: Mapping[Property, str], current: Mapping[Property, str]) -> None:
-        for property_id, current_class in current.items():
-            if property_id.name == "class" and saved.get(property_id, current_class) != current_class:
-                self._messages.warn(
-                    f"{property_id.key} was saved from a {saved[property_id]}, but is loaded into a {current_class}."
-                    " Unless the two classes have the same state dict, use the old class, or choose another path"
-                )
 
     def apply(self, structure: Structure, restoration: Restoration, *, is_restart: bool) -> None:
         """Restore the entries, and warn if the result differs from the saved state. All ranks must call this method.

@@ -93,6 +93,13 @@ class Hyperparameters:
         if saved.world_size != self.world_size and saved.position.completed_total is None:
             self._unchecked = traversal
         changes = find_changes(saved=saved.settings, program=self.settings)
+        # The set-up may build the class to which the saved loop has switched, whose settings are unknown.
+        switched_keys = [
+            key
+            for (name, key), _ in traversal.properties.items() & saved.properties.items()
+            if name == "class" and class_key(key) in changes
+        ]
+        changes = {key: text for key, text in changes.items() if not _tree.belongs_to(key, switched_keys)}
         if self._policy == "program":
             self._apply_program(traversal, changes, position=saved.position)
             if changes:

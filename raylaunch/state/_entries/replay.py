@@ -108,6 +108,7 @@ class EntryBackup:
         else:
             self._fill(restoration.targets)
             restoration.apply(contents.entries, contents.per_rank)
+            self._objects.return_containers()
 
     @torch.no_grad()
     def _fill(self, targets: Mapping[str, torch.Tensor]) -> None:

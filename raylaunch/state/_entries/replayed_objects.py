@@ -14,9 +14,11 @@ import torch
 from torch import nn
 
 from raylaunch.state import _tree
+from raylaunch.state._entries import objects
 from raylaunch.state._entries.capture import EntryTraversal, is_array
 from raylaunch.state._entries.contents import StateContents
 from raylaunch.state._entries.places import find_places, identity
+from raylaunch.state._entries.restore import refill
 from raylaunch.state._tensors import memory_key
 
 
@@ -71,13 +73,28 @@ class ReplayedObjects:
                     keys_by_memory.pop(memory_key(value), None)
 
         for name, place in self._places.items():
-            receive(self._saved_keys.get(self._moves.get(name, name)), place.value)
+            # `load_state_dict` may pass the tensor to `deepcopy`, which refuses a graph, as in torch_ema 0.3.
+            has_graph = isinstance(place.value, torch.Tensor) and not place.value.is_leaf
+            value = place.value.detach() if has_graph and place.is_in_stateful_object() else place.value
+            receive(self._saved_keys.get(self._moves.get(name, name)), value)
         # A list that the replay has extended at its front has places that the saved state lacks.
         kept = {place.identity for name, place in self._places.items() if name not in self._moves}
         for key, value in live.items():
             if identity(value) in kept:
                 receive(key, value)
         return receivers, keys_by_memory
+
+    def return_containers(self) -> None:
+        """After loading, put the containers back that a `load_state_dict` has replaced, with the loaded contents."""
+        loaded_places = find_places(self._contents.entries | self._contents.per_rank)
+        for name, place in reversed(self._places.items()):
+            loaded = loaded_places.get(name)
+            if loaded is None or loaded.value is place.value or name in self._moves:
+                continue
+            is_same_kind = _tree.is_container(place.value) and type(loaded.value) is type(place.value)
+            if is_same_kind and loaded.is_in_stateful_object() and not objects.is_stateful(place.value):
+                refill(place.value, _tree.items_of(loaded.value), _tree.attributes_of(loaded.value))
+                loaded.assign(place.value)
 
     def _fits(self, value: Any, key: str) -> bool:
         return _form(value) == self._forms.get(key) and _is_writable(value)

@@ -105,6 +105,7 @@ class TrainingLoop:
         self.ending = Ending(
             self.status,
             saving=self.saving,
+            replay=self._replay,
             counter=self._counter,
             checks=self.checks,
             loaders=self.loaders,
@@ -220,6 +221,7 @@ class TrainingLoop:
 
     def _steps(self) -> Iterator[int]:
         while self.status.position.step < self.status.total:
+            self._contents.refuse_switched_classes()
             self.saving.handle_boundary()
             yield self.status.position.step
             self._counter.finish_step()
@@ -260,6 +262,7 @@ class TrainingLoop:
     def _epoch_batches(self, source: Source) -> Generator[tuple[int, Any]]:
         status = self.status
         self._replay.end_prologue(self.messages)
+        self._contents.refuse_switched_classes()
         epoch = status.position.epoch
 
         for count, index in enumerate(source.batch_indices(epoch)):

@@ -219,6 +219,26 @@ def variable_that_changes_a_reused_list():
     return {"losses": None}, epoch
 
 
+def variable_that_fills_the_list_of_an_object():
+    class Trainer:
+        losses = None
+
+        def state_dict(self):
+            return {"losses": self.losses}
+
+        def load_state_dict(self, state):
+            self.losses = state["losses"]
+
+    def epoch(state, steps):
+        losses = []
+        state["trainer"].losses = {"training": losses}
+        for value in steps:
+            losses.append(value)
+        return losses, state["trainer"].losses
+
+    return {"trainer": Trainer()}, epoch
+
+
 def variable_that_follows_its_entry():
     def epoch(state, steps):
         hidden = state["hidden"] = (torch.ones(1), torch.zeros(1))
@@ -266,6 +286,7 @@ def episode_that_a_step_hands_over():
         variable_that_keeps_the_first_value,
         variables_that_change_new_objects,
         variable_that_changes_a_reused_list,
+        variable_that_fills_the_list_of_an_object,
         variable_that_follows_its_entry,
         episode_that_a_step_hands_over,
     ],
