@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -98,11 +98,15 @@ def rewind(entries: dict[str, Any], changes: list[EarlierValues]) -> list[Earlie
 def _find_owners(entries: Mapping[str, Any]) -> Iterator[tuple[Route, Any]]:
     """Yield the objects that a save covers. An attribute may also lead to the queue of a logger's thread."""
     routes: dict[Place | None, Route] = {None: ()}
+    item_counts = Counter[str]()
     for place in search(entries):
         value = place.value
         is_saved = _tree.is_container(value) or objects.is_stateful(value)
-        if place.owner not in routes or not is_saved or objects.is_loader(value):
+        is_over_limit = item_counts[place.entry_name] > SEARCH_LIMIT
+        if place.owner not in routes or is_over_limit or not is_saved or objects.is_loader(value):
             continue
+        if isinstance(value, dict | list | deque) and len(value) <= SEARCH_LIMIT:
+            item_counts[place.entry_name] += len(value)
         route = routes[place] = (*routes[place.owner], _last_hop(place))
         if isinstance(value, Optimizer):
             for index, group in enumerate(getattr(value, "param_groups", ())):
