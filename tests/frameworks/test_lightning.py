@@ -113,6 +113,30 @@ def test_a_hook_may_raise_the_limit_on_epochs(trainings, tmp_path, reload_interv
     assert trainings.train("Model", tmp_path, options={}, **arguments) == expected
 
 
+@pytest.mark.usefixtures("saves_every_step")
+@pytest.mark.parametrize("unfreezes", [False, True])
+def test_a_crash_in_the_epoch_of_ckpt_path_repeats_no_batch(trainings, tmp_path, unfreezes):
+    from lightning.pytorch.callbacks import BackboneFinetuning, ModelCheckpoint
+
+    def arguments(*callbacks):
+        unfreezing = [BackboneFinetuning(1)] if unfreezes else []
+        return {"options": {}, "callbacks": [*unfreezing, *callbacks]}
+
+    saver = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=6, save_top_k=-1)
+    trainings.train("Model", tmp_path / "source", **arguments(saver))
+    start = {"ckpt_path": tmp_path / "step=6.ckpt"}
+    expected = trainings.train("Model", tmp_path / "undisturbed", **start, **arguments())
+    crash(trainings, "Model", tmp_path, 8, **start, **arguments())
+    assert trainings.train("Model", tmp_path, **start, **arguments()) == expected
+
+
+def test_a_fallback_that_began_at_ckpt_path_keeps_its_progress(trainings, tmp_path):
+    trainings.train("Streaming", tmp_path / "source", options=None)
+    arguments = {"ckpt_path": next((tmp_path / "source" / "own").iterdir()), "max_epochs": 4}
+    crash(trainings, "Streaming", tmp_path, 11, **arguments)
+    assert resumed_steps(trainings, "Streaming", tmp_path, **arguments)[0] == 10
+
+
 def test_a_larger_max_steps_continues_within_the_epoch(trainings, tmp_path):
     expected = trainings.train("Model", tmp_path / "plain", options=None, max_steps=7)
     first = trainings.train("Model", tmp_path, options={}, max_steps=2)
@@ -156,6 +180,7 @@ def test_early_stopping_is_final_but_a_limit_on_time_is_not(trainings, tmp_path)
     (timer,) = (callback for callback in trainer.callbacks if type(callback).__name__ == "Timer")
     trainer.fit(model)
     assert resumed_steps(trainings, "Model", tmp_path, max_time={"hours": 1}) == []
+    assert trainings.train("Model", tmp_path, options={}, max_time={"hours": 1})["steps"] == (2, 1)
     assert resumed_steps(trainings, "Model", tmp_path, max_time={"hours": 2})[0] == 2
 
 

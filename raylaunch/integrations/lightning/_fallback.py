@@ -67,6 +67,7 @@ class CheckpointFallback:
         path: The `path` argument of `Snapshots`.
         reason: The reason why State can't be used, for the warning.
         index: The result of `read_index`.
+        request: The result of `identify_request` if training has already begun, so that `resume` won't be called.
         save_interval_seconds: See `Snapshots`.
         keep: The number of checkpoints to keep in `path`.
         ignored: The `ignore_warnings` of `Snapshots`.
@@ -79,6 +80,7 @@ class CheckpointFallback:
         *,
         reason: str,
         index: dict[str, Any] | None,
+        request: str | None,
         save_interval_seconds: SaveInterval,
         keep: int,
         ignored: Collection[str],
@@ -97,7 +99,7 @@ class CheckpointFallback:
         self._begun_epochs = 0
         self._is_complete = False
         #: The result of `identify_request`, first in the run that has written the index, and then in this run.
-        self._request: str | None = None if index is None else index.get("request")
+        self._request: str | None = request if index is None else index.get("request")
         self._saved_run_id: str | None = None if index is None else index.get("run_id")
 
         message = (

@@ -319,6 +319,16 @@ class FitHandler:
         self.loaders.has_validated = progress.has_validated
         self._checkpoint_names.allow_overwriting_stale_files(self._undo, resumed_step=progress.global_step)
         _support.override(self._undo, trainer, "num_sanity_val_steps", 0)
+        self._wrap(self._connector, "restore_training_state", FitHandler._postpone_stop)
+
+    def _postpone_stop(self, restore_training_state: Callable[[], None]) -> None:
+        """Withdraw the stop of a restored `Timer`, with which Lightning would skip the loop and the rest of the resume.
+
+        This runs after the `on_fit_start` hooks. `PendingResume.on_train_start` repeats the stop.
+        """
+        restore_training_state()
+        if self._resume is not None and self._resume.should_stop:
+            self._trainer.should_stop = False
 
     def _create_state(self, *, first_step: int) -> None:
         """Create the State, whose constructor loads the latest snapshot or checkpoint."""
@@ -444,6 +454,8 @@ class FitHandler:
     def _prepare_batch(self, fetcher: Any) -> None:
         """Check the loader at the start of each epoch. Before this process's first batch, also restore its position."""
         self._finish_resume()
+        if not self._is_in_epoch:
+            self.on_train_epoch_start()  # Lightning skips this hook if `ckpt_path` lies within the epoch.
         finished_batches = self._trainer.fit_loop.epoch_loop.batch_progress.current.completed
         is_first_batch = self._boundary_step is None
         if finished_batches and not is_first_batch:
@@ -560,6 +572,7 @@ class FitHandler:
             self._path,
             reason=reason,
             index=index,
+            request=self._request,
             save_interval_seconds=self._state_options["save_interval_seconds"],
             keep=self._state_options["keep"],
             ignored=self._state_options["ignore_warnings"],

@@ -112,8 +112,8 @@ class PendingResume:
         progress = FitProgress.unpickle(entry["progress"])
         is_stopped = progress.has_stopped_early or is_restart_of(progress.stopped_in_run)
         # Each rank has its own clock, so rank 0 decides.
-        self._should_stop = trainer.strategy.broadcast(is_stopped or _support.is_out_of_time(trainer))
-        if not self._should_stop and not _support.has_reached_max_steps(trainer, step=progress.global_step):
+        self.should_stop = trainer.strategy.broadcast(is_stopped or _support.is_out_of_time(trainer))
+        if not self.should_stop and not _support.has_reached_max_steps(trainer, step=progress.global_step):
             progress = replace(progress, **progress.unfinished_epoch)
         self.progress = progress
         self._is_same_size = progress.position["ranks"] == size_adapter.world_size
@@ -144,7 +144,7 @@ class PendingResume:
             trainer.fit_loop.epoch_loop.val_loop.setup_data()
             trainer.training = True
         self._load_counters()
-        trainer.should_stop = self._should_stop
+        trainer.should_stop = self.should_stop
 
     def position_loader(self, batch_sampler: _data.ResumableBatchSampler) -> None:
         """Make the loader continue with the first batch after the snapshot."""
