@@ -23,8 +23,6 @@ FORMAT_VERSION = 1
 NO_LOOP = ""
 #: Classes and functions by their module and qualified name.
 Definitions = Mapping[tuple[str, str], Any]
-#: The way from the entries to an object. Each hop says whether it is an attribute, and has the name, key or index.
-Route = tuple[tuple[bool, Any], ...]
 
 
 class _Record:
@@ -183,18 +181,6 @@ class LoaderPosition(_Record):
     usual_step: tuple[int, int] | None = field(default=None, compare=False)
 
 
-class EarlierValues(NamedTuple):
-    """The items or the attributes that one object had before an epoch's prologue."""
-
-    values: dict[Any, Any]
-    #: The keys or the attributes that the object lacked.
-    added: frozenset[Any] = frozenset()
-    #: The length, if the object is a sequence.
-    length: int | None = None
-    route: Route = ()
-    is_attribute: bool = False
-
-
 @dataclass(frozen=True, kw_only=True)
 class Position(_Record):
     """The progress of the training loop at a boundary. It is pickled into each snapshot and checkpoint."""
@@ -224,8 +210,6 @@ class Position(_Record):
     epoch_generators: dict[str, Any] | None = field(default=None, compare=False)
     #: The pickled random generators of the entries at the beginning of the current epoch, by key.
     epoch_entry_generators: dict[str, bytes] | None = field(default=None, compare=False)
-    #: What the current epoch's prologue has changed in the shared entries and in `per_rank`.
-    epoch_values: tuple[list[EarlierValues], list[EarlierValues]] | None = field(default=None, compare=False)
 
 
 @dataclass(kw_only=True)
@@ -259,8 +243,8 @@ class Structure(_Record):
     #: The keys of the optimizers of which each rank has saved its own state (see `_entries/divided.py`).
     divided_optimizers: frozenset[str] = frozenset()
     #: The places whose objects the steps have replaced in this epoch, each with its object's new place in the same
-    #: entry, or None (see `_entries/epoch_objects.py`).
-    epoch_moves: dict[str, str | None] = field(default_factory=dict)
+    #: entry, or None (see `_entries/epoch_objects.py`). Checkpoints of 0e62da7c and earlier have no such record.
+    epoch_moves: dict[str, str | None] | None = None
 
     def select(self, names: Collection[str]) -> Structure:
         """Return a structure that has only the entries with the given names."""

@@ -389,6 +389,7 @@ class State:
         value = self._dict_for_entry(name)[name]
         if value is not None:
             self._contents.known_names.add(name)
+        self._loop.replay.record_read(name)
         return value
 
     def __setitem__(self, name: str, value: Any) -> None:
@@ -434,7 +435,8 @@ class State:
             )
         if self._loop.status.phase is LoopPhase.RUNNING and is_stateful(value):
             self._contents.require_object_from_set_up(name, value)
-        entries[name] = value
+        if not self._loop.replay.repeats_update(name, old_value=entries.get(name), new_value=value):
+            entries[name] = value
 
     def __contains__(self, name: str) -> bool:
         """Return whether the State has an entry with this name, as in `"best_loss" in state`."""

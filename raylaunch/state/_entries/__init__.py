@@ -10,7 +10,6 @@ The entries are the program's own objects, such as the model and the optimizer. 
     replay.py           undoes the changes of the code above an epoch's inner loop when a resume repeats it
     replayed_objects.py decides which of that code's objects receive saved values
     epoch_objects.py    records for that decision which objects the steps have replaced
-    epoch_values.py     gives that code the numbers that it has seen in its first attempt
     places.py           finds the objects in the entries without calling `state_dict`
     objects.py          handles the special cases of modules and optimizers
     parameters.py       restores the loop's changes of `requires_grad`, and checks ties, shapes and dtypes

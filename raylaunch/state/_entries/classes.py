@@ -37,6 +37,9 @@ class ClassCheck:
             if current_class in (None, saved_class) or not _tree.belongs_to(key, saved.entries | saved.per_rank):
                 continue
             problem = f"{key} was saved from a {saved_class}, but is loaded into a {current_class}"
+            self._messages.warn(
+                f"{problem}. Unless the two classes have the same state dict, use the old class, or choose another path"
+            )
             is_switched = saved.settings.get(class_key(key), saved_class) != saved_class
             if is_switched and self._refuses_switches and isinstance(value, Optimizer | LRScheduler):
                 refusal = (
@@ -44,11 +47,6 @@ class ClassCheck:
                     " before the loop. For a new training, keep both objects in entries from the start"
                 )
                 self._switches.append((weakref.ref(value), refusal))
-            else:
-                self._messages.warn(
-                    f"{problem}. Unless the two classes have the same state dict, use the old class, or choose another"
-                    " path"
-                )
 
     def refuse_switches(self, entries: list[dict[str, Any]]) -> None:
         """Raise `StateError`, unless the prologue has replaced the object again. Nothing sound could be saved."""
@@ -56,5 +54,7 @@ class ClassCheck:
             reference, refusal = self._switches.pop()
             if id(reference()) in saved_ids_of(entries):
                 name = "optimizer" if isinstance(reference(), Optimizer) else "scheduler"
-                self._messages.refuse_mistake(name, refusal, harmless_if="the loop replaces it before it is used")
+                self._messages.refuse_mistake(
+                    name, refusal, harmless_if="the loop replaces it before using it, or both act alike"
+                )
                 self._messages.raise_refusal()

@@ -24,13 +24,13 @@ class EpochObjects:
 
     def __init__(self) -> None:
         #: The moves of the loaded state, which hold until the prologue has been replayed.
-        self.saved_moves: dict[str, str | None] = {}
+        self.saved_moves: dict[str, str | None] | None = {}
         self._traces: dict[str, _Trace] | None = None
 
     def remember(self, places: Mapping[str, Place]) -> None:
         self._traces = {name: _Trace(place) for name, place in places.items()}
 
-    def find_moves(self, entries: Mapping[str, Any]) -> dict[str, str | None]:
+    def find_moves(self, entries: Mapping[str, Any]) -> dict[str, str | None] | None:
         """Return the value of `Structure.epoch_moves`."""
         if not self._traces:
             return self.saved_moves if self._traces is None else {}

@@ -37,7 +37,10 @@ def is_stateful(value: Any) -> bool:
     # For a dict, inspect the class. A dict with attribute access may react to an unknown attribute by raising an
     # arbitrary error or by creating an item.
     owner = type(value) if isinstance(value, dict) else value
-    has_methods = all(callable(getattr(owner, name, None)) for name in ("state_dict", "load_state_dict"))
+    try:
+        has_methods = all(callable(getattr(owner, name, None)) for name in ("state_dict", "load_state_dict"))
+    except KeyError:  # A configuration may look up its attributes in a dict.
+        return False
     return has_methods and not isinstance(value, type)
 
 

@@ -26,7 +26,7 @@ from raylaunch.state._entries.capture import is_array, is_random_generator
 from raylaunch.state._tensors import PLAIN_TYPES, is_sharded, local_shard
 
 #: The search sees only this many items and attributes of an entry, besides those of modules.
-SEARCH_LIMIT = 10_000
+_SEARCH_LIMIT = 10_000
 #: The last items of a sequence have negative indices, and are searched even if the whole sequence exceeds the limit.
 _TAIL_LENGTH = 10
 #: A dead proxy raises an error even in `isinstance`.
@@ -53,7 +53,7 @@ class Place:
     identity: Hashable = None
 
     def is_in_stateful_object(self) -> bool:
-        return self.owner is not None and (objects.is_stateful(self.owner.value) or self.owner.is_in_stateful_object())
+        return self.owner is not None and (self.owner.is_in_stateful_object() or objects.is_stateful(self.owner.value))
 
     def assign(self, value: Any) -> None:
         """Put another object into this place, which must have an owner."""
@@ -75,19 +75,14 @@ class Place:
 def find_places(entries: Mapping[str, Any]) -> dict[str, Place]:
     """Return the places of all that can be restored in place, by name, with the shallow ones first."""
     places = {}
-    for place in search(entries):
-        if _is_mutable(place.value):
-            # An attribute may keep a tensor whose memory torch refuses to show, such as one from inside of `vmap`.
-            with contextlib.suppress(RuntimeError):
-                place.identity = identity(place.value)
-                places[place.name] = place
-    return places
-
-
-def search(entries: Mapping[str, Any]) -> Iterator[Place]:
-    """Yield the places of everything except scalars, each after its owner."""
     for name, entry in entries.items():
-        yield from _search(Place(name, name, entry))
+        for place in _search(Place(name, name, entry)):
+            if _is_mutable(place.value):
+                # An attribute may keep a tensor whose memory torch refuses to show, such as one from inside of `vmap`.
+                with contextlib.suppress(RuntimeError):
+                    place.identity = identity(place.value)
+                    places[place.name] = place
+    return places
 
 
 def identity(value: Any) -> Hashable:
@@ -101,7 +96,7 @@ def identity(value: Any) -> Hashable:
 def _search(entry: Place) -> Iterator[Place]:
     # A container is searched in each of its places, because a prologue may assign a constant that an attribute keeps.
     seen_object_ids = set()
-    remaining = SEARCH_LIMIT
+    remaining = _SEARCH_LIMIT
     pending = deque([entry])
     while pending:
         place = pending.popleft()

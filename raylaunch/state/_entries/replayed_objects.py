@@ -27,7 +27,7 @@ class ReplayedObjects:
 
     def __init__(self, contents: StateContents, traversal: EntryTraversal) -> None:
         self._contents = contents
-        self._moves = dict(contents.epoch_objects.saved_moves)
+        self._moves = dict(contents.epoch_objects.saved_moves or {})
         self._forms = {key: _form(value) for key, value in traversal.mutable.items()}
         self._identities = {key: identity(value) for key, value in traversal.mutable.items()}
         #: These references keep the replay from reusing an address.
@@ -42,6 +42,8 @@ class ReplayedObjects:
         """Put copies into the places where loading would otherwise write into an object that must stay untouched."""
         earlier_places = self._places
         self._places = find_places(self._contents.entries | self._contents.per_rank)
+        if self._contents.epoch_objects.saved_moves is None:  # Without a record, any object may be a constant.
+            self._moves = dict.fromkeys(self._places)
         for name, place in self._places.items():
             earlier = earlier_places.get(name)
             if name not in self._moves or (earlier is not None and earlier.identity == place.identity):

@@ -13,7 +13,6 @@ from raylaunch.state._loop.agreement import require_same_step
 from raylaunch.state._loop.checks import StepChecks
 from raylaunch.state._loop.counter import StepCounter
 from raylaunch.state._loop.loaders import Loaders
-from raylaunch.state._loop.replay import Replay
 from raylaunch.state._loop.saving import PAUSE_ADVICE, Saving
 from raylaunch.state._loop.status import EpochSection, LoopPhase, LoopStatus
 from raylaunch.state._messages import Messages
@@ -31,7 +30,6 @@ class Ending:
         status: LoopStatus,
         *,
         saving: Saving,
-        replay: Replay,
         counter: StepCounter,
         checks: StepChecks,
         loaders: Loaders,
@@ -43,7 +41,6 @@ class Ending:
     ) -> None:
         self._status = status
         self._saving = saving
-        self._replay = replay
         self._counter = counter
         self._checks = checks
         self._loaders = loaders
@@ -63,7 +60,6 @@ class Ending:
             return
 
         self._status.phase = LoopPhase.EXITED_EARLY
-        self._replay.leave_prologue()
         self._counter.count_or_discard_interrupted_step()
         with contextlib.suppress(RuntimeError, ValueError):  # A peer may have died, or the groups may be destroyed.
             self._peers.start_step_exchange(self._status.position.step)
@@ -130,7 +126,6 @@ class Ending:
 
         The current epoch counts as finished if the program has started to iterate over the loader in that epoch.
         """
-        self._replay.leave_prologue()  # A variable may still hold the loop's iterator.
         self._saving.reject_pause_with_skipped_batches()
         self._counter.count_or_discard_interrupted_step()
         if self._status.kind == "epochs" and self._status.epoch_section is not EpochSection.PROLOGUE:

@@ -83,7 +83,7 @@ class TrainingLoop:
         self._run_link = run_link
 
         self.status = LoopStatus(Position(step=first_step) if saved is None else saved.position)
-        self._replay = Replay(
+        self.replay = Replay(
             self.status, saved, contents=contents, peers=peers, local_world_size=context.local_world_size
         )
         self.loaders = Loaders(self.status, peers=peers)
@@ -93,7 +93,7 @@ class TrainingLoop:
         )
         self.saving = Saving(
             self.status,
-            replay=self._replay,
+            replay=self.replay,
             contents=contents,
             saver=saver,
             peers=peers,
@@ -105,7 +105,6 @@ class TrainingLoop:
         self.ending = Ending(
             self.status,
             saving=self.saving,
-            replay=self._replay,
             counter=self._counter,
             checks=self.checks,
             loaders=self.loaders,
@@ -191,7 +190,7 @@ class TrainingLoop:
         self._run_link.begin_loop(has_resumed=status.position.loop != NO_LOOP)
         # Restore the generators here instead of in the constructor of `State`, because the program may draw random
         # numbers between creating the State and starting the loop.
-        self._replay.restore_generators()
+        self.replay.restore_generators()
         status.position = replace(status.position, loop=status.kind)
         status.phase = LoopPhase.RUNNING
         status.outer_exception = sys.exc_info()[1]
@@ -230,7 +229,7 @@ class TrainingLoop:
         status = self.status
         while status.position.epoch < status.total:
             self.saving.handle_boundary()
-            self._replay.begin_prologue()
+            self.replay.begin_prologue()
             status.epoch_section = EpochSection.PROLOGUE
             self.loaders.sources[0].announce_epoch(status.position.epoch)
             yield status.position.epoch
@@ -261,7 +260,7 @@ class TrainingLoop:
 
     def _epoch_batches(self, source: Source) -> Generator[tuple[int, Any]]:
         status = self.status
-        self._replay.end_prologue(self.messages)
+        self.replay.end_prologue(self.messages)
         self._contents.refuse_switched_classes()
         epoch = status.position.epoch
 

@@ -130,9 +130,7 @@ class Loaders:
         self.sources[0].move_to_epoch(self._status.position.epoch + 1)
         self.record_positions()
         self._iterated_sources.clear()
-        self._status.position = replace(
-            self._status.position, epoch_generators=None, epoch_entry_generators=None, epoch_values=None
-        )
+        self._status.position = replace(self._status.position, epoch_generators=None, epoch_entry_generators=None)
         self._status.epoch_section = EpochSection.PROLOGUE
 
     def close(self) -> None:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from numbers import Number
 from typing import Any
 
 from raylaunch.state._entries.contents import StateContents
-from raylaunch.state._entries.epoch_values import EntryOutlines, rewind
 from raylaunch.state._entries.generators import (
     derive_seed,
     get_generator_states,
@@ -15,7 +15,7 @@ from raylaunch.state._entries.generators import (
 )
 from raylaunch.state._entries.places import find_places
 from raylaunch.state._entries.replay import EntryBackup, get_entry_generators, set_entry_generators
-from raylaunch.state._format import NO_LOOP, EarlierValues, Structure
+from raylaunch.state._format import NO_LOOP, Structure
 from raylaunch.state._loop.status import LoopStatus
 from raylaunch.state._messages import Messages
 from raylaunch.state._peers import PeerGroup
@@ -43,10 +43,8 @@ class Replay:
             status.position = replace(status.position, epoch_generators=None)
         #: While an epoch's prologue is replayed, this holds the global generators and the entries from before that.
         self._before_replay: tuple[dict[str, Any], EntryBackup] | None = None
-        #: During the first attempt at a prologue, this holds the shared entries and `per_rank` from before it.
-        self._outlines: tuple[EntryOutlines, EntryOutlines] | None = None
-        #: During a replay, this holds the saved values that earlier values have replaced in these two groups.
-        self._inverses: tuple[list[EarlierValues], list[EarlierValues]] = ([], [])
+        #: Whether the replay has assigned each entry that it has used, by name.
+        self._is_assigned: dict[str, bool] = {}
         if saved is not None:
             contents.epoch_objects.saved_moves = saved.epoch_moves
 
@@ -59,7 +57,7 @@ class Replay:
             set_generator_states(self._saved_generators)
 
     def begin_prologue(self) -> None:
-        """Record a new epoch's generators and plain values. After a resume within an epoch, return to that record."""
+        """Record the generators of a new epoch. After a resume in the middle of an epoch, return to that record."""
         contents = self._contents
         position = self._status.position
         if not position.samples:
@@ -68,7 +66,6 @@ class Replay:
                 epoch_generators=get_generator_states(),
                 epoch_entry_generators=get_entry_generators(contents.entries | contents.per_rank),
             )
-            self._outlines = (EntryOutlines(contents.entries), EntryOutlines(contents.per_rank))
             return
 
         backup = EntryBackup(contents, peers=self._peers, local_world_size=self._local_world_size)
@@ -77,32 +74,30 @@ class Replay:
             set_generator_states(position.epoch_generators)
         restored_entries = contents.entries if self._is_resized else contents.entries | contents.per_rank
         set_entry_generators(restored_entries, position.epoch_entry_generators or {})
-        shared_values, per_rank_values = position.epoch_values or ([], [])
-        self._inverses = (
-            rewind(contents.entries, shared_values),
-            rewind(contents.per_rank, [] if self._is_resized else per_rank_values),
-        )
 
-    def leave_prologue(self) -> None:
-        """Return the saved plain values if the program leaves the loop during a replay. This uses no collectives."""
-        shared_values, per_rank_values = self._inverses
-        self._inverses = ([], [])
-        rewind(self._contents.entries, shared_values)
-        rewind(self._contents.per_rank, per_rank_values)
+    def record_read(self, name: str) -> None:
+        if self._before_replay is not None:
+            self._is_assigned.setdefault(name, False)
+
+    def repeats_update(self, name: str, *, old_value: Any, new_value: Any) -> bool:
+        """Record an assignment, and return whether it repeats an update such as `state["epochs"] += 1`.
+
+        Undoing such an update later would be too late for a variable or a condition that reads the entry. Only the
+        first assignment counts, so that a `while` loop over the entry still ends.
+        """
+        if self._before_replay is None:
+            return False
+        is_only_read = self._is_assigned.get(name) is False
+        self._is_assigned[name] = True
+        return is_only_read and all(isinstance(value, Number) for value in (old_value, new_value))
 
     def end_prologue(self, messages: Messages) -> None:
-        """Note what the prologue has done. After a replay, undo its effect on the entries and the global generators."""
+        """Note the objects in the entries. After a replay, undo its effect on the entries and the global generators."""
         contents = self._contents
-        if self._outlines is not None:
-            shared, per_rank = self._outlines
-            self._outlines = None
-            changes = (shared.find_changes(contents.entries), per_rank.find_changes(contents.per_rank))
-            self._status.position = replace(self._status.position, epoch_values=changes)
         contents.epoch_objects.remember(find_places(contents.entries | contents.per_rank))
         if self._before_replay is None:
             return
         generators, backup = self._before_replay
         self._before_replay = None
-        self._inverses = ([], [])
         backup.undo_changes(messages)
         set_generator_states(generators)

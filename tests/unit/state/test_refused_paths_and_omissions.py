@@ -110,7 +110,14 @@ def test_a_state_dict_may_reach_its_optimizer_through_a_variable(tmp_path):
     model = nn.Linear(1, 1)
     optimizer = torch.optim.Adam(model.parameters())
 
+    class Configuration:
+        def __getattr__(self, name):
+            raise KeyError(name)
+
     class Saved:
+        def __init__(self):
+            self.configuration = Configuration()
+
         def state_dict(self):
             return optimizer.state_dict()
 

@@ -16,6 +16,7 @@ import torch
 from torch import nn
 
 import raylaunch
+from raylaunch.state._entries.epoch_objects import EpochObjects
 
 #: No value after the second one is a new maximum.
 VALUES = [2.0, 5.0, 3.0, 4.0]
@@ -42,6 +43,24 @@ def assert_resumes_exactly(path, build, pauses=(4, 6)):
     for step in pauses:
         assert train(path, build, pause_at=step) is None
     assert train(path, build) == train(None, build)
+
+
+def test_a_checkpoint_without_a_record_of_the_replaced_objects_spoils_no_constant(tmp_path, monkeypatch):
+    def build():
+        initial = torch.ones(())
+
+        def epoch(state, steps):
+            state["hidden"] = initial
+            for value in steps:
+                state["hidden"] = state["hidden"] * value
+            return state["hidden"]
+
+        return {"hidden": None}, epoch
+
+    with monkeypatch.context() as patch:
+        patch.setattr(EpochObjects, "find_moves", lambda *_: None)
+        train(tmp_path, build, pause_at=1)
+    assert train(tmp_path, build) == train(None, build)
 
 
 @dataclasses.dataclass
