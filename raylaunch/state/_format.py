@@ -210,6 +210,8 @@ class Position(_Record):
     epoch_generators: dict[str, Any] | None = field(default=None, compare=False)
     #: The pickled random generators of the entries at the beginning of the current epoch, by key.
     epoch_entry_generators: dict[str, bytes] | None = field(default=None, compare=False)
+    #: The first number that the latest prologue has assigned to each entry, by name.
+    epoch_numbers: dict[str, Any] = field(default_factory=dict, compare=False)
 
 
 @dataclass(kw_only=True)

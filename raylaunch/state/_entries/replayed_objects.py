@@ -8,13 +8,13 @@ had replaced that object, it stays untouched, and the entry gets a new object.
 from __future__ import annotations
 
 import copy
+from collections import deque
 from typing import Any
 
 import torch
 from torch import nn
 
 from raylaunch.state import _tree
-from raylaunch.state._entries import objects
 from raylaunch.state._entries.capture import EntryTraversal, is_array
 from raylaunch.state._entries.contents import StateContents
 from raylaunch.state._entries.places import find_places, identity
@@ -87,15 +87,18 @@ class ReplayedObjects:
         return receivers, keys_by_memory
 
     def return_containers(self) -> None:
-        """After loading, put the containers back that a `load_state_dict` has replaced, with the loaded contents."""
+        """After loading, fill and put back the empty containers that a `load_state_dict` has replaced.
+
+        A variable may hold such a container for the steps to fill. A container with contents may be a constant.
+        """
         loaded_places = find_places(self._contents.entries | self._contents.per_rank)
-        for name, place in reversed(self._places.items()):
+        for name, place in self._places.items():
             loaded = loaded_places.get(name)
             if loaded is None or loaded.value is place.value or name in self._moves:
                 continue
-            is_same_kind = _tree.is_container(place.value) and type(loaded.value) is type(place.value)
-            if is_same_kind and loaded.is_in_stateful_object() and not objects.is_stateful(place.value):
-                refill(place.value, _tree.items_of(loaded.value), _tree.attributes_of(loaded.value))
+            is_empty = isinstance(place.value, list | dict | deque) and not place.value
+            if is_empty and type(loaded.value) is type(place.value) and loaded.is_in_stateful_object():
+                refill(place.value, _tree.items_of(loaded.value), {})
                 loaded.assign(place.value)
 
     def _fits(self, value: Any, key: str) -> bool:

@@ -43,8 +43,8 @@ class Replay:
             status.position = replace(status.position, epoch_generators=None)
         #: While an epoch's prologue is replayed, this holds the global generators and the entries from before that.
         self._before_replay: tuple[dict[str, Any], EntryBackup] | None = None
-        #: Whether the replay has assigned each entry that it has used, by name.
-        self._is_assigned: dict[str, bool] = {}
+        #: Whether the running prologue has assigned each entry that it has used, by name. None outside of a prologue.
+        self._is_assigned: dict[str, bool] | None = None
         if saved is not None:
             contents.epoch_objects.saved_moves = saved.epoch_moves
 
@@ -60,11 +60,13 @@ class Replay:
         """Record the generators of a new epoch. After a resume in the middle of an epoch, return to that record."""
         contents = self._contents
         position = self._status.position
+        self._is_assigned = {}
         if not position.samples:
             self._status.position = replace(
                 position,
                 epoch_generators=get_generator_states(),
                 epoch_entry_generators=get_entry_generators(contents.entries | contents.per_rank),
+                epoch_numbers={},
             )
             return
 
@@ -76,24 +78,32 @@ class Replay:
         set_entry_generators(restored_entries, position.epoch_entry_generators or {})
 
     def record_read(self, name: str) -> None:
-        if self._before_replay is not None:
+        if self._is_assigned is not None:
             self._is_assigned.setdefault(name, False)
 
-    def repeats_update(self, name: str, *, old_value: Any, new_value: Any) -> bool:
-        """Record an assignment, and return whether it repeats an update such as `state["epochs"] += 1`.
+    def value_to_assign(self, name: str, value: Any) -> Any:
+        """Return `value`, unless a replay repeats an update such as `state["epochs"] += 1`, whose first result holds.
 
-        Undoing such an update later would be too late for a variable or a condition that reads the entry. Only the
-        first assignment counts, so that a `while` loop over the entry still ends.
+        Undoing such an update later would be too late for a variable or a condition that reads the entry. Further
+        assignments build on the first one, so they need no record.
         """
-        if self._before_replay is None:
-            return False
-        is_only_read = self._is_assigned.get(name) is False
+        if self._is_assigned is None or self._is_assigned.get(name):
+            return value
+        has_read = name in self._is_assigned
         self._is_assigned[name] = True
-        return is_only_read and all(isinstance(value, Number) for value in (old_value, new_value))
+        numbers = self._status.position.epoch_numbers
+        if not isinstance(value, Number):
+            return value
+        if self._before_replay is None:
+            self._status.position = replace(self._status.position, epoch_numbers=numbers | {name: value})
+            return value
+        is_reset = self._is_resized and name in self._contents.per_rank
+        return numbers.get(name, value) if has_read and not is_reset else value
 
     def end_prologue(self, messages: Messages) -> None:
         """Note the objects in the entries. After a replay, undo its effect on the entries and the global generators."""
         contents = self._contents
+        self._is_assigned = None
         contents.epoch_objects.remember(find_places(contents.entries | contents.per_rank))
         if self._before_replay is None:
             return

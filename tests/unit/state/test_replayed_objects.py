@@ -258,6 +258,29 @@ def variable_that_fills_the_list_of_an_object():
     return {"trainer": Trainer()}, epoch
 
 
+def constant_that_an_object_takes_from_a_table():
+    stages = [{"length": 2**index} for index in range(5)]
+
+    class Curriculum:
+        index = 0
+        stage = None
+
+        def state_dict(self):
+            return {"index": self.index, "stage": self.stage}
+
+        def load_state_dict(self, state):
+            vars(self).update(state)
+
+    def epoch(state, steps):
+        curriculum = state["curriculum"]
+        curriculum.index += 1
+        curriculum.stage = stages[curriculum.index]
+        list(steps)
+        return curriculum.stage
+
+    return {"curriculum": Curriculum()}, epoch
+
+
 def variable_that_follows_its_entry():
     def epoch(state, steps):
         hidden = state["hidden"] = (torch.ones(1), torch.zeros(1))
@@ -306,6 +329,7 @@ def episode_that_a_step_hands_over():
         variables_that_change_new_objects,
         variable_that_changes_a_reused_list,
         variable_that_fills_the_list_of_an_object,
+        constant_that_an_object_takes_from_a_table,
         variable_that_follows_its_entry,
         episode_that_a_step_hands_over,
     ],

@@ -70,11 +70,25 @@ def reset(state, epoch):
     return state["budget"]
 
 
+def reset_and_scale(state, epoch):
+    print("The budget was", state["budget"])
+    state["budget"] = 10
+    state["budget"] *= epoch
+    return state["budget"]
+
+
+def top_up(state, epoch):
+    state["budget"] += 10
+    return state["budget"]
+
+
 def store_copy(state, epoch):
     state["average"].stored = torch.ones(1, requires_grad=True) * state.step
 
 
-@pytest.mark.parametrize("prologue", [halve, lose_patience, act_once_per_epoch, refill, reset, store_copy])
+@pytest.mark.parametrize(
+    "prologue", [halve, lose_patience, act_once_per_epoch, refill, reset, reset_and_scale, top_up, store_copy]
+)
 def test_what_the_prologue_derives_is_the_same_after_two_resumes(tmp_path, prologue):
     for step in (8, 9):
         assert train(tmp_path, prologue, pause_at=step) is None
