@@ -210,8 +210,8 @@ class Position(_Record):
     epoch_generators: dict[str, Any] | None = field(default=None, compare=False)
     #: The pickled random generators of the entries at the beginning of the current epoch, by key.
     epoch_entry_generators: dict[str, bytes] | None = field(default=None, compare=False)
-    #: The first number that the latest prologue has assigned to each entry, by name.
-    epoch_numbers: dict[str, Any] = field(default_factory=dict, compare=False)
+    #: The results of the latest prologue's first and last update of each entry that is a number, by name.
+    epoch_numbers: dict[str, tuple[Any, Any]] = field(default_factory=dict, compare=False)
 
 
 @dataclass(kw_only=True)
@@ -247,6 +247,8 @@ class Structure(_Record):
     #: The places whose objects the steps have replaced in this epoch, each with its object's new place in the same
     #: entry, or None (see `_entries/epoch_objects.py`). Checkpoints of 0e62da7c and earlier have no such record.
     epoch_moves: dict[str, str | None] | None = None
+    #: The places in stateful objects whose containers the steps have changed in this epoch.
+    epoch_changes: frozenset[str] = frozenset()
 
     def select(self, names: Collection[str]) -> Structure:
         """Return a structure that has only the entries with the given names."""

@@ -435,7 +435,7 @@ class State:
             )
         if self._loop.status.phase is LoopPhase.RUNNING and is_stateful(value):
             self._contents.require_object_from_set_up(name, value)
-        entries[name] = self._loop.replay.value_to_assign(name, value)
+        entries[name] = self._loop.replay.value_to_assign(name, old_value=entries.get(name), new_value=value)
 
     def __contains__(self, name: str) -> bool:
         """Return whether the State has an entry with this name, as in `"best_loss" in state`."""

@@ -413,6 +413,7 @@ class StateContents:
             chunks = [*traversal.replicated, *traversal.rank_local]
             self._initially_infinite_keys = {chunk.leaf.key for chunk in chunks if first_non_finite([chunk])}
 
+        epoch_moves, epoch_changes = self.epoch_objects.compare(self.entries | self.per_rank)
         structure = Structure(
             step=step,
             world_size=self._peers.size,
@@ -429,7 +430,8 @@ class StateContents:
             frozen=self._skipped.checksums,
             stages=self.stages.first_ranks,
             divided_optimizers=frozenset(self._divided.keys),
-            epoch_moves=self.epoch_objects.find_moves(self.entries | self.per_rank),
+            epoch_moves=epoch_moves,
+            epoch_changes=epoch_changes,
         )
         try:
             pickled_structure = _tree.dumps(structure, self._inventory.definitions)

@@ -1,4 +1,4 @@
-"""Records which objects the steps have replaced since the end of the epoch's prologue.
+"""Records which objects the steps have replaced or changed since the end of the epoch's prologue.
 
 A prologue may put an object into an entry. If the steps change that object in place, perhaps through a variable, then
 the object of a replayed prologue must receive the saved value (see `replay.py`). If the steps have replaced the object,
@@ -23,27 +23,31 @@ class EpochObjects:
     """Remembers the objects in the entries at the end of a prologue, without keeping them alive."""
 
     def __init__(self) -> None:
-        #: The moves of the loaded state, which hold until the prologue has been replayed.
+        #: The moves and changes of the loaded state, which hold until the prologue has been replayed.
         self.saved_moves: dict[str, str | None] | None = {}
+        self.saved_changes = frozenset[str]()
         self._traces: dict[str, _Trace] | None = None
 
     def remember(self, places: Mapping[str, Place]) -> None:
         self._traces = {name: _Trace(place) for name, place in places.items()}
 
-    def find_moves(self, entries: Mapping[str, Any]) -> dict[str, str | None] | None:
-        """Return the value of `Structure.epoch_moves`."""
+    def compare(self, entries: Mapping[str, Any]) -> tuple[dict[str, str | None] | None, frozenset[str]]:
+        """Return the values of `Structure.epoch_moves` and `Structure.epoch_changes`."""
         if not self._traces:
-            return self.saved_moves if self._traces is None else {}
+            return (self.saved_moves, self.saved_changes) if self._traces is None else ({}, frozenset())
         places = find_places(entries)
         names = {(place.entry_name, place.identity): name for name, place in places.items()}
         moves = {}
+        changes = set()
         for name, trace in self._traces.items():
             is_kept = name in places and places[name].identity == trace.identity
             # A freed tensor is no constant. The variable that held it may have passed on to the entry's new tensor.
             is_freed = trace.memory is not None and trace.memory() is None
             if not (is_kept or is_freed):
                 moves[name] = names.get((trace.entry_name, trace.identity))
-        return moves
+            elif is_kept and places[name].outline() != trace.outline:
+                changes.add(name)
+        return moves, frozenset(changes)
 
 
 class _Trace:
@@ -52,6 +56,7 @@ class _Trace:
     def __init__(self, place: Place) -> None:
         self.entry_name = place.entry_name
         self.identity = place.identity
+        self.outline = place.outline()
         has_memory = isinstance(place.value, torch.Tensor) or is_array(place.value)
         self.memory = weakref.ref(_memory_owner(place.value)) if has_memory else None
 

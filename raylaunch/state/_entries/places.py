@@ -51,9 +51,18 @@ class Place:
     is_attribute: bool = False
     #: The `identity` that the object had during the search.
     identity: Hashable = None
+    #: The items and attributes that the search has seen, each with its selector.
+    parts: tuple[tuple[Any, Any], ...] = ()
 
     def is_in_stateful_object(self) -> bool:
         return self.owner is not None and (self.owner.is_in_stateful_object() or objects.is_stateful(self.owner.value))
+
+    def outline(self) -> Any:
+        """For a container in a stateful object, return a value that changes if a part is added or replaced."""
+        if not (_tree.is_container(self.value) and self.is_in_stateful_object()):
+            return None
+        length = len(self.value) if isinstance(self.value, list | dict | deque) else None
+        return length, [part if type(part) in _tree.SCALAR_TYPES else id(part) for _, part in self.parts]
 
     def assign(self, value: Any) -> None:
         """Put another object into this place, which must have an owner."""
@@ -109,6 +118,7 @@ def _search(entry: Place) -> Iterator[Place]:
             seen_object_ids.add(id(value))
         for is_attribute, parts in ((False, _items(value, limit=remaining)), (True, _attributes(value))):
             remaining -= 0 if is_module else len(parts)
+            place.parts += tuple(parts)
             for selector, child in parts:
                 if type(child) not in _SKIPPED_TYPES:
                     name = f"{place.name}.{selector}"

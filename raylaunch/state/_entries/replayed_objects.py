@@ -8,13 +8,14 @@ had replaced that object, it stays untouched, and the entry gets a new object.
 from __future__ import annotations
 
 import copy
-from collections import deque
+from collections.abc import Sized
 from typing import Any
 
 import torch
 from torch import nn
 
 from raylaunch.state import _tree
+from raylaunch.state._entries import objects
 from raylaunch.state._entries.capture import EntryTraversal, is_array
 from raylaunch.state._entries.contents import StateContents
 from raylaunch.state._entries.places import find_places, identity
@@ -31,7 +32,7 @@ class ReplayedObjects:
         self._forms = {key: _form(value) for key, value in traversal.mutable.items()}
         self._identities = {key: identity(value) for key, value in traversal.mutable.items()}
         #: These references keep the replay from reusing an address.
-        self._places = find_places(contents.entries | contents.per_rank)
+        self._places = self._earlier_places = find_places(contents.entries | contents.per_rank)
         first_keys = {value: key for key, value in reversed(self._identities.items())}
         #: The traversal's key of the object in each place. Keys and names differ in lists and in stateful objects.
         self._saved_keys: dict[str | None, str | None] = {
@@ -40,12 +41,11 @@ class ReplayedObjects:
 
     def protect_constants(self) -> None:
         """Put copies into the places where loading would otherwise write into an object that must stay untouched."""
-        earlier_places = self._places
         self._places = find_places(self._contents.entries | self._contents.per_rank)
         if self._contents.epoch_objects.saved_moves is None:  # Without a record, any object may be a constant.
             self._moves = dict.fromkeys(self._places)
         for name, place in self._places.items():
-            earlier = earlier_places.get(name)
+            earlier = self._earlier_places.get(name)
             if name not in self._moves or (earlier is not None and earlier.identity == place.identity):
                 continue
             value = place.value
@@ -87,19 +87,24 @@ class ReplayedObjects:
         return receivers, keys_by_memory
 
     def return_containers(self) -> None:
-        """After loading, fill and put back the empty containers that a `load_state_dict` has replaced.
+        """After loading, refill and put back the containers that a `load_state_dict` has replaced.
 
-        A variable may hold such a container for the steps to fill. A container with contents may be a constant.
+        The steps may change such a container through a variable. But if the replay has assigned one with contents, and
+        the steps haven't changed the first attempt's, it may be a constant.
         """
         loaded_places = find_places(self._contents.entries | self._contents.per_rank)
-        for name, place in self._places.items():
+        for name, place in reversed(self._places.items()):
+            value = place.value
             loaded = loaded_places.get(name)
-            if loaded is None or loaded.value is place.value or name in self._moves:
+            if loaded is None or loaded.value is value or name in self._moves or not loaded.is_in_stateful_object():
                 continue
-            is_empty = isinstance(place.value, list | dict | deque) and not place.value
-            if is_empty and type(loaded.value) is type(place.value) and loaded.is_in_stateful_object():
-                refill(place.value, _tree.items_of(loaded.value), {})
-                loaded.assign(place.value)
+            if not _tree.is_container(value) or type(loaded.value) is not type(value) or objects.is_stateful(value):
+                continue
+            is_unmoved = name in self._earlier_places and self._earlier_places[name].value is value
+            is_empty = isinstance(value, Sized) and len(value) == 0
+            if is_unmoved or is_empty or name in self._contents.epoch_objects.saved_changes:
+                refill(value, _tree.items_of(loaded.value), _tree.attributes_of(loaded.value))
+                loaded.assign(value)
 
     def _fits(self, value: Any, key: str) -> bool:
         return _form(value) == self._forms.get(key) and _is_writable(value)

@@ -40,13 +40,18 @@ class Replay:
         self._saved_generators = saved.generators if saved is not None and saved.position.loop != NO_LOOP else None
         self._is_resized = saved is not None and saved.world_size != peers.size
         if self._is_resized:
-            status.position = replace(status.position, epoch_generators=None)
+            numbers = status.position.epoch_numbers
+            shared_numbers = {name: numbers[name] for name in numbers.keys() - contents.per_rank.keys()}
+            status.position = replace(status.position, epoch_generators=None, epoch_numbers=shared_numbers)
         #: While an epoch's prologue is replayed, this holds the global generators and the entries from before that.
         self._before_replay: tuple[dict[str, Any], EntryBackup] | None = None
-        #: Whether the running prologue has assigned each entry that it has used, by name. None outside of a prologue.
-        self._is_assigned: dict[str, bool] | None = None
+        #: The entries that the running prologue has read since it last assigned them. None outside of a prologue.
+        self._read_names: set[str] | None = None
+        #: The entries that the replay has updated. A resume replays only one prologue.
+        self._updated_names: set[str] = set()
         if saved is not None:
             contents.epoch_objects.saved_moves = saved.epoch_moves
+            contents.epoch_objects.saved_changes = saved.epoch_changes
 
     def restore_generators(self) -> None:
         if self._saved_generators is None:
@@ -60,7 +65,7 @@ class Replay:
         """Record the generators of a new epoch. After a resume in the middle of an epoch, return to that record."""
         contents = self._contents
         position = self._status.position
-        self._is_assigned = {}
+        self._read_names = set()
         if not position.samples:
             self._status.position = replace(
                 position,
@@ -78,32 +83,35 @@ class Replay:
         set_entry_generators(restored_entries, position.epoch_entry_generators or {})
 
     def record_read(self, name: str) -> None:
-        if self._is_assigned is not None:
-            self._is_assigned.setdefault(name, False)
+        if self._read_names is not None:
+            self._read_names.add(name)
 
-    def value_to_assign(self, name: str, value: Any) -> Any:
-        """Return `value`, unless a replay repeats an update such as `state["epochs"] += 1`, whose first result holds.
+    def value_to_assign(self, name: str, *, old_value: Any, new_value: Any) -> Any:
+        """Return `new_value`, or the first attempt's result if a replay repeats an update such as `state["n"] += 1`.
 
-        Undoing such an update later would be too late for a variable or a condition that reads the entry. Further
-        assignments build on the first one, so they need no record.
+        Undoing such an update later would be too late for a variable or a condition that reads the entry. Only an
+        entry's first update is replaced, so that a `while` loop over the entry still ends.
         """
-        if self._is_assigned is None or self._is_assigned.get(name):
-            return value
-        has_read = name in self._is_assigned
-        self._is_assigned[name] = True
+        if self._read_names is None or name not in self._read_names:
+            return new_value
+        self._read_names.remove(name)
+        if not (isinstance(old_value, Number) and isinstance(new_value, Number)):
+            return new_value
+
         numbers = self._status.position.epoch_numbers
-        if not isinstance(value, Number):
-            return value
+        first, last = numbers.get(name, (new_value, new_value))
         if self._before_replay is None:
-            self._status.position = replace(self._status.position, epoch_numbers=numbers | {name: value})
-            return value
-        is_reset = self._is_resized and name in self._contents.per_rank
-        return numbers.get(name, value) if has_read and not is_reset else value
+            self._status.position = replace(self._status.position, epoch_numbers=numbers | {name: (first, new_value)})
+            return new_value
+        # A condition may have skipped the earlier updates, so the last result is right too.
+        is_right = name in self._updated_names or new_value == last
+        self._updated_names.add(name)
+        return new_value if is_right else first
 
     def end_prologue(self, messages: Messages) -> None:
         """Note the objects in the entries. After a replay, undo its effect on the entries and the global generators."""
         contents = self._contents
-        self._is_assigned = None
+        self._read_names = None
         contents.epoch_objects.remember(find_places(contents.entries | contents.per_rank))
         if self._before_replay is None:
             return

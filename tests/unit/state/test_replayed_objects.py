@@ -58,7 +58,7 @@ def test_a_checkpoint_without_a_record_of_the_replaced_objects_spoils_no_constan
         return {"hidden": None}, epoch
 
     with monkeypatch.context() as patch:
-        patch.setattr(EpochObjects, "find_moves", lambda *_: None)
+        patch.setattr(EpochObjects, "compare", lambda *_: (None, frozenset()))
         train(tmp_path, build, pause_at=1)
     assert train(tmp_path, build) == train(None, build)
 
@@ -258,6 +258,58 @@ def variable_that_fills_the_list_of_an_object():
     return {"trainer": Trainer()}, epoch
 
 
+class Tracker:
+    """Loading replaces its containers."""
+
+    def __init__(self):
+        self.epochs = 0
+        self.history = []
+
+    def state_dict(self):
+        return dict(vars(self))
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
+def variable_that_extends_the_old_list_of_an_object():
+    def epoch(state, steps):
+        state["tracker"].epochs += 1
+        history = state["tracker"].history
+        for value in steps:
+            if value == VALUES[-1]:
+                history.append(value)
+        return state["tracker"].history
+
+    return {"tracker": Tracker()}, epoch
+
+
+def variable_that_adds_to_the_zeros_of_an_object():
+    def epoch(state, steps):
+        totals = state["tracker"].history = {"loss": 0.0, "count": 0}
+        for value in steps:
+            totals["loss"] += value
+            totals["count"] += 1
+        return totals, state["tracker"].history
+
+    return {"tracker": Tracker()}, epoch
+
+
+class Sums(dict):
+    count = 0
+
+
+def dict_with_an_attribute_in_an_object():
+    def epoch(state, steps):
+        tracker = state["tracker"]
+        tracker.history = Sums()
+        for _ in steps:
+            tracker.history.count += 1
+        return tracker.history.count
+
+    return {"tracker": Tracker()}, epoch
+
+
 def constant_that_an_object_takes_from_a_table():
     stages = [{"length": 2**index} for index in range(5)]
 
@@ -329,6 +381,9 @@ def episode_that_a_step_hands_over():
         variables_that_change_new_objects,
         variable_that_changes_a_reused_list,
         variable_that_fills_the_list_of_an_object,
+        variable_that_extends_the_old_list_of_an_object,
+        variable_that_adds_to_the_zeros_of_an_object,
+        dict_with_an_attribute_in_an_object,
         constant_that_an_object_takes_from_a_table,
         variable_that_follows_its_entry,
         episode_that_a_step_hands_over,

@@ -82,14 +82,71 @@ def top_up(state, epoch):
     return state["budget"]
 
 
+def begin_phase_and_decay(state, epoch):
+    if state["done"] != epoch // 2:
+        state["done"] = epoch // 2
+        state["temperature"] = 1.0
+    state["temperature"] /= 2
+    return state["temperature"]
+
+
+def double_once_and_cap(state, epoch):
+    if state["done"] != epoch:
+        state["done"] = epoch
+        state["temperature"] *= 2
+    state["temperature"] = min(state["temperature"], 5)
+    return state["temperature"]
+
+
+def count_in_a_cycle(state, epoch):
+    state["count"] += 1
+    if state["count"] == 3:
+        state["count"] = 0
+        return "evaluate"
+    return state["count"]
+
+
 def store_copy(state, epoch):
     state["average"].stored = torch.ones(1, requires_grad=True) * state.step
 
 
 @pytest.mark.parametrize(
-    "prologue", [halve, lose_patience, act_once_per_epoch, refill, reset, reset_and_scale, top_up, store_copy]
+    "prologue",
+    [
+        halve,
+        lose_patience,
+        act_once_per_epoch,
+        refill,
+        reset,
+        reset_and_scale,
+        top_up,
+        begin_phase_and_decay,
+        double_once_and_cap,
+        count_in_a_cycle,
+        store_copy,
+    ],
 )
 def test_what_the_prologue_derives_is_the_same_after_two_resumes(tmp_path, prologue):
     for step in (8, 9):
         assert train(tmp_path, prologue, pause_at=step) is None
     assert train(tmp_path, prologue) == train(None, prologue)
+
+
+def test_after_a_resize_no_rank_gets_the_update_of_another_ranks_own_number(cluster, tmp_path):
+    def run(pause_at):
+        state = raylaunch.State({}, per_rank={"own": 0}, path=tmp_path / "run", ignore_warnings=["resize"])
+        with contextlib.suppress(raylaunch.PlannedExit), state:
+            loader = state.loader(range(8), 2)
+            for _ in state.epochs(1):
+                print("The number was", state["own"])
+                state["own"] = 100 + torch.distributed.get_rank()
+                own = state["own"]
+                for _ in loader:
+                    if state.step == pause_at:
+                        state.pause()
+        return own
+
+    cluster.elastic = True
+    assert cluster.run("a", run, 0) == [100]
+    for pause_at in (1, None):
+        assert cluster.run("aa", run, pause_at) == [100, 101]
