@@ -32,6 +32,7 @@ from raylaunch._internal.core.protocol.events import StateAction
 from raylaunch._internal.core.rank import current
 from raylaunch._internal.core.rank.current import STEPS_LIMIT
 from raylaunch._internal.core.rank.progress import wait_until
+from raylaunch._internal.core.rank.seeds import has_program_seed
 from raylaunch._internal.core.rank.step_loop import AGREEMENT_GROUP, state_loop_listeners
 from raylaunch._internal.core.system import env
 from raylaunch._internal.core.system.cgroups import free_memory
@@ -56,6 +57,7 @@ __all__ = [
     "calling_if_slow",
     "check_integer",
     "free_memory",
+    "has_program_seed",
     "wait_until",
     "when_imported",
 ]

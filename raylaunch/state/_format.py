@@ -199,8 +199,8 @@ class Position(_Record):
     loaders: tuple[LoaderPosition, ...] = ()
     #: The `total` argument with which the loop completed, or None if the loop is incomplete.
     completed_total: int | None = None
-    #: The `total` of each loop that the training has had, or None if it has begun with 0e62da7c or earlier.
-    totals: frozenset[int] | None = field(default=None, compare=False)
+    #: Rank 0's seed for torch at each beginning of the loop, oldest first, without repetitions (see `_seeds.py`).
+    seeds: tuple[int, ...] = field(default=(), compare=False)
     #: Whether the loop has completed without State having seen whether a `break` or an exception had left it.
     has_unseen_exit: bool = False
     #: The number of `save` calls. The `Saver` skips a checkpoint if the position hasn't changed. This counter makes a

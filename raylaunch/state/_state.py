@@ -112,7 +112,8 @@ class State:
             scales its rate with the world size therefore needs another policy. Within a run, State warns and uses the
             saved values. "saved" ignores the change, and uses the saved values. "program" uses the new values: the
             weights, the optimizer's moments, the step and the position in the data are restored, and the new scheduler
-            is advanced to the saved scheduler's `last_epoch`.
+            is advanced to the saved scheduler's `last_epoch`. "error" also refuses a new run that would skip a complete
+            training, although the program has given torch another seed.
         check_replicas: Whether it is an error if the ranks' copies of a trained tensor differ in any bit. Pass False if
             the copies may differ by rounding, as when each rank autotunes its own kernels. A resume then takes each
             tensor from any one rank, so the result may differ from an undisturbed run's result.

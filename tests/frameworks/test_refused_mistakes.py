@@ -6,6 +6,7 @@ import importlib
 import types
 
 import pytest
+import torch
 
 from raylaunch import StateError
 from raylaunch.integrations import _calls
@@ -100,6 +101,39 @@ def test_lightnings_fallback_counts_only_the_epochs_with_a_trained_batch(train, 
         train("Streaming", tmp_path, options={}, max_epochs=1)
 
 
+@pytest.mark.parametrize("name", ["Model", "Streaming"])
+def test_lightning_continues_with_another_seed_but_refuses_it_for_a_finished_training(tmp_path, name):
+    trainings = importlib.import_module("tests.frameworks.programs.lightning_trainings")
+
+    def run(seed, *point, **options):
+        trainer, model = trainings.build(name, tmp_path, *point, options={"save_interval_seconds": 0, **options})
+        torch.manual_seed(seed)
+        trainer.fit(model)
+        return trainings.outcome(trainer, model)["weights"]
+
+    with pytest.raises(trainings.CrashError):
+        run(101, trainings.crashes_at(("training", 4)))
+    weights = run(102)
+    with pytest.raises(StateError, match=r'was 101.*103.*hyperparameter_policy="saved"'):
+        run(103)
+    assert run(103, hyperparameter_policy="saved") == run(102) == run(101) == weights
+
+
+def test_lightning_refuses_the_sampler_of_another_fold(tmp_path):
+    trainings = importlib.import_module("tests.frameworks.programs.lightning_trainings")
+
+    def run(indices):
+        trainer, model = trainings.build("Model", tmp_path, options={})
+        sampler = torch.utils.data.SubsetRandomSampler(indices)
+        model.train_dataloader = lambda: torch.utils.data.DataLoader(trainings.Samples(20), 4, sampler=sampler)
+        trainer.fit(model)
+        return trainings.outcome(trainer, model)["weights"]
+
+    assert run(range(8)) == run(range(8))
+    with pytest.raises(StateError, match="sampler differs"):
+        run(range(8, 16))
+
+
 def test_a_reference_model_that_trainers_checkpoints_omit_is_refused():
     from raylaunch.integrations.transformers._contents import refuse_moving_reference
 
@@ -112,7 +146,6 @@ def test_a_reference_model_that_trainers_checkpoints_omit_is_refused():
 @pytest.mark.parametrize("framework", ["lightning", "trainer", "fallback"])
 def test_an_uninitialized_cache_is_accepted_but_other_samples_are_refused(tmp_path, framework):
     import lightning
-    import torch
     import transformers
 
     from raylaunch.integrations.lightning import Snapshots
@@ -186,10 +219,9 @@ def test_an_uninitialized_cache_is_accepted_but_other_samples_are_refused(tmp_pa
     with pytest.raises(StateError, match=r"other data.*\.values"):
         new_run(value=2.0, garbage=-1.0)
     assert new_run(value=1.0, garbage=-2.0, seed=1) == 4
-    if framework == "trainer":  # Another seed may continue a training, but doesn't get a finished training's weights.
+    if framework != "lightning":  # Another seed may continue a training, but doesn't get a finished training's weights.
         with pytest.raises(StateError, match=r'seed.*hyperparameter_policy="saved"'):
             new_run(value=1.0, garbage=-2.0, seed=2)
         assert new_run(value=1.0, garbage=-2.0, seed=2, policy="saved") == 4
-    if framework != "lightning":
         with pytest.raises(StateError, match=r'4 steps.*limit is 3.*ignore_warnings=\["total"\]'):
             new_run(value=1.0, garbage=-2.0, seed=1, max_steps=3)

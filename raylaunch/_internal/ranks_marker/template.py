@@ -125,7 +125,7 @@ class Template:
         # As in separate programs, the ranks draw different numbers unless a module has set a seed.
         if self._random_state is not None:
             random.setstate(self._random_state)
-        if not seeds.is_driver_seeded():
+        if not seeds.has_program_seed():
             sys.modules["torch"].default_generator.seed()
         numpy_random = sys.modules.get("numpy.random")
         if numpy_random is not None and numpy_random.get_bit_generator().seed_seq is not None:  # `seed` removes it.

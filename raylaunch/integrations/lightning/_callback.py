@@ -65,8 +65,9 @@ class Snapshots(Callback):  # type: ignore[misc]
             `LightningModule`, and "model.backbone" is its attribute `backbone`. With "auto", parameters are left out
             only for a PEFT model, such as a model with LoRA: the frozen pretrained layers, and the frozen token
             embeddings and output layer unless the vocabulary was resized. Pass `[]` to save everything.
-        hyperparameter_policy: What happens if the optimizer or the schedule differs from the saved training run.
-            "error" refuses a difference in a new run. "saved" and "program" choose which values apply. See `State`.
+        hyperparameter_policy: What happens if the optimizer or the schedule differs from the saved training run, or
+            the seed from a complete one. "error" refuses a difference in a new run. "saved" and "program" choose which
+            values apply. See `State`.
         check_replicas: Pass False if the ranks' copies of the weights may differ by rounding. See `State`.
         ignore_warnings: The names of the mistakes to accept, such as `["resize"]`. Each refusal gives its name.
 

@@ -78,9 +78,9 @@ def loader_fallback_reason(loader: Any, *, rank: int, world_size: int) -> str | 
         return "the training loader doesn't form its batches with torch's BatchSampler"
 
     sampler = loader.batch_sampler.sampler
-    base_sampler = _base_sampler(sampler)
-    if base_sampler is not None and type(base_sampler) not in (SequentialSampler, *_RANDOM_SAMPLERS):
-        return f"the order of the sampler {type(base_sampler).__name__} is unknown"
+    selector = base_sampler(sampler)
+    if selector is not None and type(selector) not in (SequentialSampler, *_RANDOM_SAMPLERS):
+        return f"the order of the sampler {type(selector).__name__} is unknown"
 
     if isinstance(sampler, DistributedSampler):
         is_sharded_correctly = sampler.rank == rank and sampler.num_replicas == world_size
@@ -100,7 +100,7 @@ def with_batch_sampler(loader: Any, batch_sampler: ResumableBatchSampler) -> Any
     return new_loader
 
 
-def _base_sampler(sampler: Any) -> Any:
+def base_sampler(sampler: Any) -> Any:
     """Return the sampler that selects the samples before they are divided among the ranks.
 
     The result is None for a plain `DistributedSampler`, which divides the whole data set.
@@ -135,7 +135,7 @@ class ResumableBatchSampler:
         self._trainer = trainer
         self._rank = rank
         self._world_size = world_size
-        self._base_sampler = _base_sampler(self.sampler)
+        self._base_sampler = base_sampler(self.sampler)
         self.order = self._order_of_loader()
 
         #: Whether this class forms the batches itself, instead of passing on the original sampler's batches.

@@ -27,6 +27,7 @@ from raylaunch.integrations._starting_point import (
 from raylaunch.integrations.lightning._files import exists, identify_request, is_last_checkpoint, read_json, write_json
 from raylaunch.integrations.lightning._support import (
     CONNECTOR_NAMES,
+    has_reached_max_steps,
     has_stopped_early,
     refuse_lowered_limits,
     stopped_run,
@@ -34,6 +35,7 @@ from raylaunch.integrations.lightning._support import (
 )
 from raylaunch.state._checkpoints.urls import describe_error
 from raylaunch.state._pacing import SaveInterval
+from raylaunch.state._seeds import Seed, refuse_other_seed, with_seed
 
 #: How many recent checkpoints the index lists. Older entries are useful because `ModelCheckpoint` may delete newer
 #: files.
@@ -68,6 +70,7 @@ class CheckpointFallback:
         reason: The reason why State can't be used, for the warning.
         index: The result of `read_index`.
         request: The result of `identify_request` if training has already begun, so that `resume` won't be called.
+        seed: Rank 0's seed at the start of `fit`.
         save_interval_seconds: See `Snapshots`.
         keep: The number of checkpoints to keep in `path`.
         ignored: The `ignore_warnings` of `Snapshots`.
@@ -81,6 +84,7 @@ class CheckpointFallback:
         reason: str,
         index: dict[str, Any] | None,
         request: str | None,
+        seed: Seed,
         save_interval_seconds: SaveInterval,
         keep: int,
         ignored: Collection[str],
@@ -90,6 +94,7 @@ class CheckpointFallback:
         self._reason = reason
         self._saver = FallbackSaver(save_interval_seconds, write=self._write, discard=self._discard, commit=self.record)
         self._saver.open()
+        self._seed = seed
         self._keep = keep
         self._ignored = ignored
         #: The checkpoints, from the oldest to the newest.
@@ -160,18 +165,23 @@ class CheckpointFallback:
         if newest["has_stopped_early"] or is_restart_of(newest["stopped_in_run"]):
             self._trainer.should_stop = True
 
-    def check_limits(self) -> None:
-        """Raise `StateError` if the checkpoint that `resume` has chosen is beyond the program's limits."""
+    def check_program(self, *, policy: str) -> None:
+        """Raise `StateError` if the checkpoint that `resume` has chosen defeats the program's limits or its seed."""
+        trainer = self._trainer
         checkpoint = self._resumed_checkpoint
         if "max_steps" in checkpoint:
             refuse_lowered_limits(
-                self._trainer,
+                trainer,
                 begun_epochs=self._begun_epochs,
                 step=checkpoint["step"],
                 saved_max_steps=checkpoint["max_steps"],
                 path=self._path,
                 ignored=self._ignored,
             )
+        has_all_steps = has_reached_max_steps(trainer, step=checkpoint.get("step", 0))
+        is_complete = trainer.should_stop or has_all_steps or 0 < (trainer.max_epochs or 0) <= trainer.current_epoch
+        if is_complete and self._seed.is_chosen:
+            refuse_other_seed(self._seed.value, saved=checkpoint.get("seeds", ()), policy=policy)
 
     def record(self, filepath: Any) -> None:
         """Add a checkpoint to the index, after all ranks have written it."""
@@ -182,6 +192,7 @@ class CheckpointFallback:
             "step": trainer.global_step,
             "max_steps": trainer.max_steps,
             "begun_epochs": self._begun_epochs,
+            "seeds": with_seed(self._resumed_checkpoint.get("seeds", ()), self._seed),
             "has_stopped_early": self._is_complete and has_stopped_early(trainer),
             "stopped_in_run": stopped_run(trainer) if self._is_complete else None,
         }

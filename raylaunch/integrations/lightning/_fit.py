@@ -56,6 +56,7 @@ from raylaunch.state._data.samples import without_caches, without_changed_parts
 from raylaunch.state._driven import DrivenState
 from raylaunch.state._entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
 from raylaunch.state._entries.settings import read_settings
+from raylaunch.state._seeds import Seed, read_seed, refuse_other_seed, with_seed
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -92,6 +93,7 @@ class FitHandler:
         #: The data position in the user's checkpoint, or None if training doesn't resume from that checkpoint.
         #: The dict is empty if the checkpoint was written without `Snapshots`.
         self._user_position: dict[str, Any] | None = None
+        self._seed: Seed = trainer.strategy.broadcast(read_seed())
 
         # Saving, either with State or with the fallback.
         self._fallback: CheckpointFallback | None = None
@@ -244,7 +246,7 @@ class FitHandler:
         self.fallback_settings |= saved  # Later checkpoints must name the values that really apply.
         restore_training_state()  # Lightning itself refuses most limits below the finished epochs.
         assert self._fallback is not None
-        self._fallback.check_limits()
+        self._fallback.check_program(policy=policy)
 
     def _prepare_user_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Adapt the user's checkpoint and the Trainer to the current world size, before Lightning resumes from it."""
@@ -375,6 +377,7 @@ class FitHandler:
                 digest = self.loaders.data_digest
                 if trainer.is_global_zero:
                     digest = without_caches(digest, self.loaders.dataset, saved=progress.data_digest)
+                digest = digest | self.loaders.sampler_part
                 saved_digest, digest = trainer.strategy.broadcast((progress.data_digest, digest))
                 is_finished = not progress.is_in_epoch and not trainer.reload_dataloaders_every_n_epochs
                 has_policy = self._state_options["hyperparameter_policy"] != "error"
@@ -547,9 +550,10 @@ class FitHandler:
             has_stopped_early=_support.has_stopped_early(trainer),
             stopped_in_run=_support.stopped_run(trainer),
             unfinished_epoch=self.unfinished_epoch,
-            data_digest=self.loaders.data_digest,
+            data_digest=self.loaders.data_digest | self.loaders.sampler_part,
             run_id=get_context().run_id,
             request=self._request,
+            seeds=with_seed(() if self._saved_progress is None else self._saved_progress.seeds, self._seed),
         )
         return {"progress": pickle.dumps(vars(progress)), "extras": _contents.save_extras(trainer)}
 
@@ -573,6 +577,7 @@ class FitHandler:
             reason=reason,
             index=index,
             request=self._request,
+            seed=self._seed,
             save_interval_seconds=self._state_options["save_interval_seconds"],
             keep=self._state_options["keep"],
             ignored=self._state_options["ignore_warnings"],
@@ -615,6 +620,9 @@ class FitHandler:
             # The resume is still pending, so the loaded training had no steps left.
             progress = self._resume.progress
             self._refuse_lowered_limits(progress)  # Not earlier, because `on_train_start` hooks may raise the limits.
+            if self._seed.is_chosen:
+                policy = self._state_options["hyperparameter_policy"]
+                refuse_other_seed(self._seed.value, saved=progress.seeds, policy=policy)
             if progress.has_stopped_early:
                 advice = "It has stopped early, which is final"
             elif is_restart_of(progress.stopped_in_run):

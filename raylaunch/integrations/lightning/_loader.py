@@ -10,7 +10,7 @@ from typing import Any
 
 from raylaunch.integrations.lightning import _data
 from raylaunch.integrations.lightning._resizing import WorldSizeAdapter
-from raylaunch.state._data.samples import data_digest
+from raylaunch.state._data.samples import data_digest, sampler_part
 from raylaunch.state._entries.generators import preserve_cpu_generators
 
 
@@ -29,6 +29,8 @@ class LoaderTracker:
         #: The data set of `train_loader`, and its `data_digest`.
         self.dataset: Any = None
         self.data_digest: dict[str, str] = {}
+        #: The `sampler_part` of `train_loader`, which completes that digest.
+        self.sampler_part: dict[str, str] = {}
         #: Whether any validation batch has run, including before a restart.
         self.has_validated = False
 
@@ -56,6 +58,8 @@ class LoaderTracker:
             self.dataset = loader.dataset
             # The data of a reloaded loader may depend on the model or on random numbers.
             self.data_digest = data_digest(loader.dataset, reads_contents=not trainer.reload_dataloaders_every_n_epochs)
+            if not trainer.reload_dataloaders_every_n_epochs:
+                self.sampler_part = sampler_part(_data.base_sampler(loader.batch_sampler.sampler))
             self.batch_sampler = _data.ResumableBatchSampler(
                 loader,
                 trainer=trainer,

@@ -57,6 +57,8 @@ class FitProgress:
     #: The ID of the run that has saved the progress, and the result of `identify_request` in that run.
     run_id: str | None = None
     request: str | None = None
+    #: Rank 0's seed for torch at each start of `fit` (see `state/_seeds.py`).
+    seeds: tuple[int, ...] = ()
 
     @staticmethod
     def unpickle(value: bytes) -> FitProgress:

@@ -7,14 +7,13 @@ starting point, before any tensors are loaded.
 from __future__ import annotations
 
 import pickle
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from transformers import EarlyStoppingCallback
 from transformers.trainer_callback import ExportableState
 
-from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._attributes import is_instance_by_name
 from raylaunch.integrations._common import refuse_mistake
 from raylaunch.integrations._counts import Counts, keep_counts
@@ -22,7 +21,7 @@ from raylaunch.integrations._starting_point import is_restart_of
 from raylaunch.integrations.transformers._checkpoints import COUNTS_KEY, TrainerCheckpoint
 from raylaunch.integrations.transformers._data import StepLayout
 from raylaunch.state._entries.settings import CODE_SUFFIX, read_settings
-from raylaunch.state._run_link import is_restart
+from raylaunch.state._seeds import refuse_other_seed
 
 #: The key of the pickled `TrainerProgress` in `SavedState.values`.
 PROGRESS_KEY = "progress._pickled"
@@ -179,19 +178,10 @@ def moving_reference(trainer: Any) -> Any:
     return None
 
 
-def refuse_other_seeds(progress: TrainerProgress, args: Any, *, policy: str) -> None:
-    """Raise `StateError` if a new run with other seeds would get the result of a finished training run.
-
-    An unfinished training run continues, because a requeued program may choose another seed at each start.
-    """
-    is_finished = progress.is_stopped_early or progress.step >= progress.fields["max_steps"]
-    is_other = args.process_index == 0 and progress.seeds not in (None, (args.seed, args.data_seed))
-    if is_finished and is_other and policy == "error" and not is_restart():
-        raise StateError(
-            f"the training run in {args.output_dir} has finished with (seed, data_seed) = {progress.seeds}, so the"
-            f" program's {(args.seed, args.data_seed)} would have no effect. For a new experiment, choose another"
-            ' output_dir, and another path if you pass one. For the saved result, pass hyperparameter_policy="saved"'
-        )
+def refuse_other_seeds(saved: Sequence[int | None] | None, args: Any, *, policy: str) -> None:
+    """Raise `StateError` on rank 0 if a new run would get a finished training run that has `saved` other seeds."""
+    if args.process_index == 0 and saved is not None:
+        refuse_other_seed((args.seed, args.data_seed), saved=[tuple(saved)], policy=policy, name="(seed, data_seed)")
 
 
 def refuse_moving_reference(trainer: Any, *, ignored: Collection[str]) -> None:

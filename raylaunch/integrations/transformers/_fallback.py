@@ -55,6 +55,7 @@ from raylaunch.integrations.transformers._contents import (
     StartingPoint,
     export_callbacks,
     refuse_moving_reference,
+    refuse_other_seeds,
     restore_callbacks,
     schedule_settings,
 )
@@ -118,11 +119,14 @@ def train_with_checkpoints(
         is_stopped = checkpoint.is_stopped_early and checkpoint == newest_checkpoint
         is_stopped |= not is_abandoning and is_stopped_at(directory, step=checkpoint.step)
         if checkpoint != requested_checkpoint:  # The user may continue a checkpoint with any data.
+            is_finished = checkpoint.step >= checkpoint.max_steps or is_stopped
+            if is_finished:
+                refuse_other_seeds(checkpoint.seeds, args, policy=policy)
             check_same_data(
                 checkpoint.data_digest,
                 digest,
                 path=directory,
-                is_finished=checkpoint.step >= checkpoint.max_steps or is_stopped,
+                is_finished=is_finished,
                 name=name,
                 is_temporary=getattr(trainer, UNMODIFIED_FLAG, False),
                 accepts_change=policy != "error",
@@ -140,7 +144,7 @@ def train_with_checkpoints(
         counts=counts,
         settings=settings,
         is_resumed=is_from_raylaunch,
-        branch={"name": branch.name, "data_digest": digest},
+        branch={"name": branch.name, "data_digest": digest, "seeds": [args.seed, args.data_seed]},
         check_limit=functools.partial(
             refuse_lowered_limit, count=saved_steps, unit="steps", path=args.output_dir, ignored=ignored
         ),

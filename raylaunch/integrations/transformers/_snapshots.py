@@ -237,7 +237,8 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
             )
         if start.progress is not None:
             path = self._state_options["path"] or args.output_dir
-            refuse_other_seeds(start.progress, args, policy=self._state_options["hyperparameter_policy"])
+            if start.progress.is_stopped_early or start.progress.step >= start.progress.fields["max_steps"]:
+                refuse_other_seeds(start.progress.seeds, args, policy=self._state_options["hyperparameter_policy"])
             is_finished = start.progress.final_generators is not None
             is_temporary = getattr(trainer, _support.UNMODIFIED_FLAG, False)
             digest = self._data_digest

@@ -31,7 +31,14 @@ from raylaunch._internal.failures.errors import StateError
 from raylaunch._internal.private_apis import torch_private
 from raylaunch.state._data.digest import dataset_digest, find_subsets, subset_indices
 from raylaunch.state._data.permutation import MAX_STORED_PERMUTATION
-from raylaunch.state._data.samples import SAME_DATA_ADVICE, digest_outside_entries, find_other_part, without_caches
+from raylaunch.state._data.samples import (
+    SAME_DATA_ADVICE,
+    SAMPLER_PART,
+    digest_outside_entries,
+    find_other_part,
+    sampler_part,
+    without_caches,
+)
 from raylaunch.state._data.sampling import EpochOrder, sampler_length, set_sampler_epoch
 from raylaunch.state._data.seeding import seed_from_generators, seeded_sampler
 from raylaunch.state._data.step_size import record_step_size
@@ -199,6 +206,7 @@ class BatchSource:
         parts = digest_outside_entries(self.dataset, self.entries) if self._peers.rank == 0 else {}
         if may_refuse and self.order.length == saved_length:
             parts = without_caches(parts, self.dataset, saved=saved_parts, name="")
+        parts |= sampler_part(self.sampler, name="") | {" drop_last": str(self.drop_last)}
         subsets = find_subsets(self.dataset)
         (splits, parts), *others = self._peers.gather(([*map(dataset_digest, [self.dataset, *subsets])], parts))
         split, *subset_splits = splits
@@ -218,6 +226,13 @@ class BatchSource:
                 )
         self.position = replace(saved, initial_data=(length, None if is_sharded else split), initial_parts=parts)
 
+    def _forget_changed_sampler(self) -> None:
+        """Stop comparing a sampler that the loop has changed, because an entry may carry that change to a new run."""
+        parts = dict(self.position.initial_parts or {})
+        first_digest = parts.pop(SAMPLER_PART, None)
+        if first_digest is not None and first_digest not in sampler_part(self.sampler).values():
+            self.position = replace(self.position, initial_parts=parts)
+
     def _require_disjoint_subsets(self, subsets: list[Any], *, rank_0_splits: list[str]) -> None:
         """Refuse subsets that differ between the ranks, unless they are shards, which have no sample in common."""
         indices = [subset_indices(subset) for subset in subsets]
@@ -235,6 +250,12 @@ class BatchSource:
 
     def _refuse_change(self, problem: str) -> None:
         self._refuse(f"{problem}. {FRESH_START_ADVICE}", harmless_if="the saved run should continue with this change")
+
+    def _report_other_samples(self, problem: str, *, is_mistake: bool) -> None:
+        """Refuse a mistake in a new run, which has trained nothing yet. Otherwise, warn."""
+        if is_mistake and not is_restart():
+            self._refuse_change(problem)
+        self._messages.warn(problem)
 
     def _refuse(self, text: str, *, harmless_if: str) -> None:
         self._messages.refuse_mistake("data", text, harmless_if=harmless_if)
@@ -362,6 +383,7 @@ class BatchSource:
 
     def move_to_epoch(self, epoch: int) -> None:
         """Move to the beginning of an epoch, whose order is drawn when its first batch is requested."""
+        self._forget_changed_sampler()
         self.position = replace(self.position, epoch=epoch, items=0, sampler_digest=None)
         self._epoch_order = None
         self._batches = None
@@ -379,8 +401,9 @@ class BatchSource:
             raise StateError(_MIXED_USE_MESSAGE)
         self._is_endless = is_endless
         if is_first_draw and self._is_resumed:
-            self._warn_about_changed_length()
+            self._check_length()
 
+        self._forget_changed_sampler()
         before = self.position
         length = len(self.dataset)
         if before.items > 0:  # Samples that were added during an epoch belong to the next epoch.
@@ -394,9 +417,10 @@ class BatchSource:
                 " set_epoch, and draw from the global generators or from a generator that is an attribute"
             )
         if before.sampler_digest not in (None, epoch_order.digest):
-            self._messages.warn(
+            self._report_other_samples(
                 "the sampler gives another order than before the resume, so the current epoch may repeat or skip"
-                " samples. Make its weights or other changing values entries, and change them only between epochs"
+                " samples. Make its weights or other changing values entries, and change them only between epochs",
+                is_mistake=True,
             )
 
         self.position = replace(position, sampler_digest=epoch_order.digest)
@@ -439,14 +463,16 @@ class BatchSource:
             torch_private.forget_persistent_workers(self._loader)
             self._copied_digest = digest
 
-    def _warn_about_changed_length(self) -> None:
+    def _check_length(self) -> None:
         length = len(self.dataset)
         is_resized_for_new_epoch = self.position.items == 0 and length != self.order.length
         if length != self.position.last_length and not is_resized_for_new_epoch:
-            self._messages.warn(
+            self._report_other_samples(
                 f"the length of the data set is {length}, but was {self.position.last_length} before the resume."
                 " Unless that is intended, derive the data from the epoch's number above the loop over the loader, or"
-                " keep the data set's indices in an entry, because State doesn't save the data set"
+                " keep the data set's indices in an entry, because State doesn't save the data set",
+                # The program may choose any length for a new epoch, and may add samples in any step.
+                is_mistake=self.position.items > 0 and length < self.position.last_length,
             )
 
 

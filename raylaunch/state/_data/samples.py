@@ -19,7 +19,15 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import ConcatDataset, Dataset, IterableDataset
+from torch.utils.data import (
+    BatchSampler,
+    ConcatDataset,
+    Dataset,
+    IterableDataset,
+    RandomSampler,
+    SubsetRandomSampler,
+    WeightedRandomSampler,
+)
 from xxhash import xxh3_64_hexdigest
 
 from raylaunch.state._data.digest import dataset_digest
@@ -45,6 +53,17 @@ _GROUPS = (dict, list, tuple)
 _NUMBERS = (int, float, np.number, np.bool_)
 #: The number of samples that are loaded to find a cache. It is odd, so that the middle row is among them.
 _PROBED_SAMPLES = 5
+#: The attributes with which torch's samplers select their samples. Another sampler may keep random numbers or caches.
+_SAMPLER_ARGUMENTS: dict[type, tuple[str, ...]] = {
+    BatchSampler: ("sampler", "batch_size", "drop_last"),
+    RandomSampler: ("replacement", "num_samples"),
+    SubsetRandomSampler: ("indices",),
+    WeightedRandomSampler: ("weights", "num_samples", "replacement"),
+}
+#: The end of the key of a sampler's part in a digest.
+SAMPLER_PART = " sampler"
+#: How a message names the parts that aren't containers.
+_PART_NAMES = {"split": "length or Subset", "sampler": "sampler", "drop_last": "drop_last"}
 
 #: What to do if the data differs although the program should have the same samples.
 SAME_DATA_ADVICE = (
@@ -76,6 +95,18 @@ def digest_outside_entries(dataset: Any, entries: list[Any]) -> dict[str, str]:
     return parts if is_restored else parts | {" split": dataset_digest(dataset)}
 
 
+def sampler_part(sampler: Any, *, name: str = "data") -> dict[str, str]:
+    """Return the part of a digest that describes one of torch's samplers, or a list of indices."""
+    summary = _summarize_sampler(sampler)
+    return {} if summary is None else {name + SAMPLER_PART: text_digest(summary)}
+
+
+def _summarize_sampler(value: Any) -> object:
+    if type(value) in _SAMPLER_ARGUMENTS:
+        return [_summarize_sampler(getattr(value, name)) for name in _SAMPLER_ARGUMENTS[type(value)]]
+    return _summarize(value, budget=_BUDGET, depth=0) if _is_container(value) or isinstance(value, _NUMBERS) else None
+
+
 def without_changed_parts(digest: dict[str, str], dataset: Any, *, name: str = "data") -> dict[str, str]:
     """Return a digest without the parts that training has changed. A restart may see their old or new contents."""
     return dict(digest.items() & data_digest(dataset, name=name).items())
@@ -86,7 +117,7 @@ def find_other_part(digest: Mapping[str, str], *, saved: Mapping[str, str | None
     for key, part in digest.items():
         if key in saved and set(part.split()).isdisjoint(str(saved[key]).split()):
             attribute, _, kind = key.replace(name, "data", 1).partition(" ")
-            return f"{attribute}'s length or Subset" if kind == "split" else attribute
+            return f"{attribute}'s {_PART_NAMES[kind]}" if kind in _PART_NAMES else attribute
     return None
 
 

@@ -35,6 +35,7 @@ class Hyperparameters:
     """The settings of one State.
 
     Attributes:
+        policy: The argument `hyperparameter_policy` of `State`.
         settings: The program's settings until `resolve` is called, and afterwards the settings that apply.
         world_size: The world size at which the program has computed `settings`.
         has_applied_program: Whether the program's hyperparameters have replaced other saved values.
@@ -44,7 +45,7 @@ class Hyperparameters:
         self.settings: dict[str, Any] = {}
         self.world_size = world_size
         self.has_applied_program = False
-        self._policy = policy
+        self.policy = policy
         self._messages = messages
         #: Copies of the parameter groups and the schedulers' state dicts, by the object's key.
         self._program_groups: dict[str, list[dict[str, Any]]] = {}
@@ -100,7 +101,7 @@ class Hyperparameters:
             if name == "class" and class_key(key) in changes
         ]
         changes = {key: text for key, text in changes.items() if not _tree.belongs_to(key, switched_keys)}
-        if self._policy == "program":
+        if self.policy == "program":
             self._apply_program(traversal, changes, position=saved.position)
             if changes:
                 self._messages.warn(f"the program's hyperparameters apply from now on: {summarize(changes.values())}")
@@ -114,7 +115,7 @@ class Hyperparameters:
         advice = _NEW_TRAINING_ADVICE if has_other_optimizer else 'pass hyperparameter_policy="program"'
         is_complete = saved.position.completed_total is not None
         warning = check_changes(
-            changes, policy=self._policy, is_edited=is_edited, advice=advice, is_complete=is_complete
+            changes, policy=self.policy, is_edited=is_edited, advice=advice, is_complete=is_complete
         )
         if warning is not None:
             self._messages.warn(warning)
@@ -134,7 +135,7 @@ class Hyperparameters:
                 if change is None:
                     continue
                 problem = f"the world size has changed, and the function of {key} now gives {change}"
-                if self._policy != "program":
+                if self.policy != "program":
                     raise StateError(
                         f"{problem}. Give the schedule its first length as a number, or compute it from"
                         " len(loader.steps()), not from len(loader) or the world size. Then start the run again. To"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -51,24 +50,17 @@ class StepChecks:
         #: When the warning about a missing path is due, or None if no such warning is pending.
         self._path_warning_at: Deadline | None = None
 
-    def record_total(self) -> None:
-        """Refuse a total that the saved training has exceeded, unless the program repeats a phase or only loads."""
+    def refuse_lowered_total(self) -> None:
+        """Refuse a total that the saved training has exceeded. With a total of 0, the program only loads."""
         status = self._status
-        position = status.position
-        totals = frozenset[int]() if self._is_new_training else position.totals
-        if totals is None:
-            return
-        begun_count = status.count + (status.kind == "epochs" and position.samples > 0)
-        is_lowered = 0 < status.total < begun_count and status.total not in totals
-        if is_lowered and not (self._is_new_training or is_restart()):
+        begun_count = status.count + (status.kind == "epochs" and status.position.samples > 0)
+        if 0 < status.total < begun_count and not (self._is_new_training or is_restart()):
             self._messages.refuse_mistake(
                 "total",
-                f"the saved training run, with {position.step} steps, is beyond state.{status.kind}({status.total})."
-                f" {FRESH_START_ADVICE}",
-                harmless_if="the longer training's result is wanted",
+                f"the saved training run, with {status.position.step} steps, is beyond"
+                f" state.{status.kind}({status.total}). {FRESH_START_ADVICE}",
+                harmless_if="the longer training's result is wanted, or a later State continues this training run",
             )
-        else:
-            status.position = replace(position, totals=totals | {status.total})
 
     def begin(self, *, has_storage: bool) -> None:
         # The global hook must not keep this object alive.

@@ -25,6 +25,7 @@ from raylaunch.state._messages import FRESH_START_ADVICE, Messages, announce_lon
 from raylaunch.state._peers import GROUP_TIMEOUT, PeerGroup
 from raylaunch.state._run_link import RunLink, is_restart
 from raylaunch.state._saver import Saver
+from raylaunch.state._seeds import read_seed, refuse_other_seed, with_seed
 from raylaunch.state._unused import cancel_all_checks
 
 if TYPE_CHECKING:
@@ -150,7 +151,7 @@ class TrainingLoop:
         status = self.status
         self._begin()
         try:
-            if status.position.completed_total == status.total or status.count > status.total:
+            if status.is_skipped:
                 self._explain_skipped_loop()
             else:
                 status.position = replace(status.position, completed_total=None, has_unseen_exit=False)
@@ -184,8 +185,9 @@ class TrainingLoop:
         if can_resize():
             self._contents.reject_training_in_per_rank()  # The constructor hasn't seen the late entries.
         self.saving.save_after_exception()
-        self.checks.record_total()
+        self.checks.refuse_lowered_total()
         self.saving.refuse_mistakes()
+        self._check_seed()
 
         self._run_link.begin_loop(has_resumed=status.position.loop != NO_LOOP)
         # Restore the generators here instead of in the constructor of `State`, because the program may draw random
@@ -198,6 +200,15 @@ class TrainingLoop:
             self.peers.on_long_wait = functools.partial(announce_wait_between_steps, self.peers.rank)
         self.checks.begin(has_storage=self._saver.has_storage)
         self._meter.begin(status.position.step, status.planned_steps, has_storage=self._saver.has_storage)
+
+    def _check_seed(self) -> None:
+        """Record rank 0's seed, or refuse it if the loop is skipped. With a total of 0, the program only loads."""
+        status = self.status
+        seed = self.peers.gather(read_seed())[0]
+        if not status.is_skipped:
+            status.position = replace(status.position, seeds=with_seed(status.position.seeds, seed))
+        elif seed.is_chosen and status.total > 0:
+            refuse_other_seed(seed.value, saved=status.position.seeds, policy=self._contents.hyperparameters.policy)
 
     def _explain_skipped_loop(self) -> None:
         """Warn that the training is complete, or refuse if an exception may have ended the saved loop."""

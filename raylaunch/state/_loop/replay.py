@@ -19,6 +19,7 @@ from raylaunch.state._format import NO_LOOP, Structure
 from raylaunch.state._loop.status import LoopStatus
 from raylaunch.state._messages import Messages
 from raylaunch.state._peers import PeerGroup
+from raylaunch.state._seeds import record_restored_seed
 
 
 class Replay:
@@ -60,6 +61,7 @@ class Replay:
             reseed_generators(derive_seed(self._saved_generators["torch"], self._status.position.step))
         else:
             set_generator_states(self._saved_generators)
+        record_restored_seed()
 
     def begin_prologue(self) -> None:
         """Record the generators of a new epoch. After a resume in the middle of an epoch, return to that record."""

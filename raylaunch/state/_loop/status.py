@@ -57,6 +57,11 @@ class LoopStatus:
         return self.position.step if self.kind == "steps" else self.position.epoch
 
     @property
+    def is_skipped(self) -> bool:
+        """Whether the saved training is complete for this loop. Read this before the loop has begun."""
+        return self.position.completed_total == self.total or self.count > self.total
+
+    @property
     def is_setting_up(self) -> bool:
         return self.phase is LoopPhase.SETTING_UP
 

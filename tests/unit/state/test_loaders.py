@@ -176,12 +176,6 @@ def test_a_batch_sampler_that_hides_the_state_of_a_random_sampler_is_refused():
         create_state(torch.utils.data.BatchSampler)
 
 
-def test_another_order_after_a_resume_is_reported(tmp_path, caplog):
-    read(tmp_path, range(9), global_batch_size=3, sampler=range(9), fails_at=4)
-    read(tmp_path, range(9), global_batch_size=3, sampler=range(9)[::-1])
-    assert ["sampler" in message for message in said(caplog)] == [True]
-
-
 def test_ranks_divide_the_batches_of_one_sampler_and_resume_at_another_size(cluster, tmp_path):
     def on_ranks():
         torch.manual_seed(7 + dist.get_rank())

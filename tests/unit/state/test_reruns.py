@@ -17,15 +17,24 @@ def train(path, *, total=3, lr=0.1, **options):
 
 
 def test_the_loop_has_the_length_of_its_remaining_steps(tmp_path):
-    assert [train(tmp_path, total=total) for total in (3, 3, 5, 3)] == [(3, 3), (0, 0), (2, 2), (0, 0)]
+    assert [train(tmp_path, total=total) for total in (3, 3, 5)] == [(3, 3), (0, 0), (2, 2)]
 
 
-def test_a_shorter_training_does_not_get_the_weights_of_a_longer_one(tmp_path):
-    train(tmp_path, total=1)
+@pytest.mark.parametrize("first_total", [1, 2])
+def test_a_shorter_training_does_not_get_the_weights_of_a_longer_one(tmp_path, first_total):
+    train(tmp_path, total=first_total)
     train(tmp_path, total=3)
     with pytest.raises(raylaunch.StateError, match=r'3 steps.*steps\(2\).*another path.*\["total"\]'):
         train(tmp_path, total=2)
     assert train(tmp_path, total=2, ignore_warnings=["total"]) == train(tmp_path, total=0) == (0, 0)
+
+
+def test_a_restart_may_repeat_the_earlier_stages_of_a_training(cluster, tmp_path):
+    def stages():
+        return [train(tmp_path / "run", total=total) for total in (2, 3)]
+
+    assert cluster.run("a", stages) == [[(2, 2), (1, 1)]]
+    assert cluster.run("a", stages) == [[(0, 0), (0, 0)]]
 
 
 def test_a_part_of_an_epoch_counts_as_progress_beyond_a_total(tmp_path):

@@ -377,7 +377,7 @@ def _worker_config(
         log_settings=current_log_settings() if command.entry is Entry.FUNCTION else None,
         spawn_settings=spawn_settings.current_settings() if command.entry is Entry.FUNCTION else {},
         torch_settings=torch_settings.changed_settings(),
-        is_driver_seeded=seeds.is_driver_seeded(),
+        is_driver_seeded=seeds.has_program_seed(),
     )
 
 

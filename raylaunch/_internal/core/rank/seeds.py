@@ -52,8 +52,7 @@ class _Seeder:
     def _apply(self, name: str) -> None:
         if os.getpid() != self._pid:  # Forked children that import numpy must not all draw the same numbers.
             return
-        # With equal seeds, numpy and torch would draw the same bits.
-        seed = random.Random(f"{self.seed} {name}").getrandbits(32)  # noqa: S311 - not a secret
+        seed = _generator_seed(self.seed, name)
         if name == "torch.random":
             sys.modules["torch"].default_generator.manual_seed(seed)
             if seed != self._applied_seeds.get(name):
@@ -63,6 +62,11 @@ class _Seeder:
         else:
             random.seed(seed)
         self._applied_seeds[name] = seed
+
+
+def _generator_seed(seed: str, name: str) -> int:
+    # With equal seeds, numpy and torch would draw the same bits.
+    return random.Random(f"{seed} {name}").getrandbits(32)  # noqa: S311 - not a secret
 
 
 @functools.cache
@@ -88,9 +92,13 @@ def undo_draws(names: Collection[str]) -> None:
         _seeder().rewind(names)
 
 
-def is_driver_seeded() -> bool:
-    """In the driver, return whether the program has seeded torch."""
-    return "torch" in sys.modules and sys.modules["torch"].initial_seed() < _CHOSEN_SEED_LIMIT
+def has_program_seed() -> bool:
+    """Return whether torch's seed comes from the program. Unlike `is_rank_seeded`, this works in any process."""
+    if "torch" not in sys.modules:
+        return False
+    seed: int = sys.modules["torch"].initial_seed()
+    is_from_run = SEED in os.environ and seed == _generator_seed(os.environ[SEED], "torch.random")
+    return seed < _CHOSEN_SEED_LIMIT and not is_from_run
 
 
 def is_rank_seeded() -> bool:

@@ -1,0 +1,53 @@
+"""Refuses a new run whose seed would have no effect, because the saved training run is complete.
+
+An incomplete training run continues with any seed, because a requeued program may draw a new seed at each start. So a
+training run records each seed with which it has been started or resumed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import Any, NamedTuple
+
+import torch
+
+from raylaunch._client import has_program_seed
+from raylaunch._internal.failures.errors import StateError
+from raylaunch.state._run_link import is_restart
+
+#: The seed that the latest resume in this process has left in torch's generator.
+_restored_seed: int | None = None
+
+
+class Seed(NamedTuple):
+    """The seed of torch's global generator."""
+
+    value: int
+    #: False if the value comes from torch, from raylaunch, or from the resume of an earlier State.
+    is_chosen: bool
+
+
+def read_seed() -> Seed:
+    value = torch.initial_seed()
+    return Seed(value, is_chosen=has_program_seed() and value != _restored_seed)
+
+
+def with_seed(seeds: Iterable[int], seed: Seed) -> tuple[int, ...]:
+    """Add a seed to the record of a training run. A later run may restore any seed, even if it wasn't chosen."""
+    return tuple(dict.fromkeys([*seeds, seed.value]))
+
+
+def record_restored_seed() -> None:
+    """Keep the next training run of this process from taking the current seed for the program's choice."""
+    global _restored_seed  # noqa: PLW0603 - the generator is global too
+    _restored_seed = torch.initial_seed()
+
+
+def refuse_other_seed(seed: Any, *, saved: Collection[Any], policy: str, name: str = "torch's seed") -> None:
+    """Raise `StateError` if a new run's chosen seed isn't among the `saved` seeds of a complete training run."""
+    if saved and seed not in saved and policy == "error" and not is_restart():
+        raise StateError(
+            f"the saved training run is complete, and {name} was {next(iter(saved))}, so the program's {seed} would"
+            " have no effect. For a new experiment, choose another path, or with Trainer another output_dir. For the"
+            ' saved result, as in a program that draws its seed, pass hyperparameter_policy="saved"'
+        )

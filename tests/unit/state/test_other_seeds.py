@@ -1,0 +1,90 @@
+"""A new run doesn't get the result of a complete training run that had another seed."""
+
+import contextlib
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import raylaunch
+from raylaunch import StateError
+from raylaunch._internal.core.coordinator.run import Run
+from raylaunch.state import _seeds
+
+
+@pytest.fixture(autouse=True)
+def new_process(monkeypatch):
+    monkeypatch.setattr(_seeds, "_restored_seed", None)
+
+
+def train(path, seed=None, *, total=3, pause_at=None, **options):
+    if seed is not None:
+        torch.manual_seed(seed)
+    state = raylaunch.State({"sum": torch.rand(()).item()}, path=path, **options)
+    with contextlib.suppress(raylaunch.PlannedExit), state:
+        for step in state.steps(total):
+            state["sum"] += torch.rand(()).item()
+            if step == pause_at:
+                state.pause()
+        return state["sum"]
+
+
+def new_run(cluster, ranks, function, *arguments):
+    """Run the first generation of a run, in which raylaunch has chosen new seeds."""
+    cluster.coordinated_run = Run(seed=len(list(cluster.folder.glob("used-*"))) + 1)
+    cluster.generation = 0
+    results = cluster.run(ranks, function, *arguments)
+    (cluster.folder / f"used-{cluster.coordinated_run.seed}").touch()
+    (cluster.folder / "store-1").unlink(missing_ok=True)
+    return results
+
+
+def test_a_sweep_of_seeds_on_one_path_is_refused(tmp_path):
+    result = train(tmp_path, 1)
+    with pytest.raises(StateError, match=r'was 1.* 2 .*another path.*hyperparameter_policy="saved"'):
+        train(tmp_path, 2)
+    assert train(tmp_path, 2, hyperparameter_policy="saved") == train(tmp_path, 1) == result
+    assert train(tmp_path, 2, total=0) == result
+
+
+def test_a_program_that_draws_its_seed_continues_and_extends_its_training(tmp_path):
+    assert train(tmp_path, 1, pause_at=0) is None
+    assert train(tmp_path, 2) == train(None, 1)
+    assert train(tmp_path, 3, total=5) == train(tmp_path, 2, total=5) == train(None, 1, total=5)
+
+
+def test_an_unseeded_training_is_refused_only_for_a_chosen_seed(tmp_path):
+    results = []
+    for _ in range(2):
+        torch.seed()
+        results.append(train(tmp_path))
+    assert results[0] == results[1]
+    with pytest.raises(StateError, match="seed"):
+        train(tmp_path, 1)
+
+
+def test_the_seeds_of_raylaunch_are_not_compared(cluster, tmp_path):
+    def run():
+        return torch.initial_seed(), train(tmp_path / "run")
+
+    [(first_seed, result)] = new_run(cluster, "a", run)
+    [(second_seed, same_result)] = new_run(cluster, "a", run)
+    assert first_seed != second_seed
+    assert result == same_result
+
+
+def test_all_ranks_refuse_another_seed_unless_the_run_is_restarted(cluster, tmp_path):
+    def run(seed):
+        return train(tmp_path / "run", seed + dist.get_rank())
+
+    results = new_run(cluster, "aa", run, 10)
+    assert all("seed was 10" in str(error) for error in new_run(cluster, "aa", run, 20))
+    assert cluster.run("aa", run, 20) == results
+
+
+def test_a_later_phase_does_not_take_the_seed_of_a_resize_for_a_choice(cluster, tmp_path):
+    def phases():
+        return train(tmp_path / "first", 1), train(tmp_path / "second")
+
+    results = new_run(cluster, "aa", phases)
+    assert new_run(cluster, "a", phases) == results[:1]
