@@ -10,7 +10,7 @@ from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._arguments import check_arguments, check_ignore_warnings, integer, is_auto
 from raylaunch.state._messages import Messages
-from raylaunch.state._run_link import is_restart
+from raylaunch.state._run_link import is_new_run
 
 
 def check_state_options(
@@ -41,7 +41,7 @@ def refuse_mistake(name: str, text: str, *, ignored: Collection[str]) -> None:
     """Raise `StateError` unless the program accepts the mistake. A restart only warns, so that its run isn't lost."""
     if name in ignored:
         return
-    if not is_restart():
+    if is_new_run():
         raise StateError(f'{text}. To accept this behavior, pass ignore_warnings=["{name}"] to Snapshots or train')
     warn_once(text, topic=name)
 

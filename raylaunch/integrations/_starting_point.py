@@ -9,8 +9,9 @@ from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._calls import follows_other_call
 from raylaunch.integrations._common import refuse_mistake, warn_once
 from raylaunch.state import SavedState
-from raylaunch.state._data.samples import SAME_DATA_ADVICE, find_other_part
-from raylaunch.state._run_link import is_restart
+from raylaunch.state._data.arguments import SAMPLER_KEY
+from raylaunch.state._data.samples import advice_for, find_other_part
+from raylaunch.state._run_link import is_new_run, is_restart
 
 
 def is_restart_of(run_id: str | None) -> bool:
@@ -74,39 +75,41 @@ def check_same_data(
             the training run is finished and `is_temporary`, which means that `--resume-trainer` has saved it. Or the
             run is new, and `accepts_change` is false.
     """
+    if not is_new_run():  # The program may have restored a change of its sampler that no save has noticed.
+        digest = {key: value for key, value in digest.items() if key != SAMPLER_KEY}
     part = find_other_part(digest, saved=saved_digest, name=name)
     if part is None:
         return
-    if is_restart() and (is_finished or follows_other_call(path)):
+    if not is_new_run() and (is_finished or follows_other_call(path)):
         raise StateError(
             f"the training run in {path} was saved with other data than this call has after the restart ({part}"
             " differs), so its weights may belong to another training run. Calls that share a path are identified by"
             " their order. If the program skips finished training runs, such as folds, give each training run its own"
-            f" path or output_dir. {SAME_DATA_ADVICE}"
+            f" path or output_dir. {advice_for(part)}"
         )
     if is_finished and is_temporary:
         raise StateError(
             f"an earlier run has finished a training run with other data ({part} differs), and --resume-trainer has"
             f" kept it in {path}, because that run didn't succeed. To train with the current data, delete that"
             " directory, and the numbered directories beside it that belong to later calls"
-            f" of train. {SAME_DATA_ADVICE}"
+            f" of train. {advice_for(part)}"
         )
-    if not (is_restart() or accepts_change):
+    if is_new_run() and not accepts_change:
         raise StateError(
             f"the training run in {path} was saved with other data ({part} differs). Give each experiment its own"
-            f" directory. {SAME_DATA_ADVICE}. To continue the saved run with this data, pass"
+            f" directory. {advice_for(part)}. To continue the saved run with this data, pass"
             ' hyperparameter_policy="saved" or "program"'
         )
     warn_once(
         f"the training data has changed since the training run in {path} was saved ({part} differs), but that"
-        f" training run is resumed. Give each experiment its own directory. {SAME_DATA_ADVICE}",
+        f" training run is resumed. Give each experiment its own directory. {advice_for(part)}",
         topic=f"data {path}",
     )
 
 
 def refuse_lowered_limit(limit: int | None, *, count: int, unit: str, path: object, ignored: Collection[str]) -> None:
     """Raise `StateError` if the program would get the weights of a longer training than it has asked for."""
-    if limit is not None and 0 < limit < count and not is_restart():
+    if limit is not None and 0 < limit < count and is_new_run():
         refuse_mistake(
             "total",
             f"the training run in {path} has begun {count} {unit}, but the program's limit is {limit}. For a"

@@ -199,6 +199,8 @@ class Position(_Record):
     loaders: tuple[LoaderPosition, ...] = ()
     #: The `total` argument with which the loop completed, or None if the loop is incomplete.
     completed_total: int | None = None
+    #: The `total` of each loop that the saving process has begun on this path, as in a training with several stages.
+    stage_totals: frozenset[int] = field(default=frozenset(), compare=False)
     #: Rank 0's seed for torch at each beginning of the loop, oldest first, without repetitions (see `_seeds.py`).
     seeds: tuple[int, ...] = field(default=(), compare=False)
     #: Whether the loop has completed without State having seen whether a `break` or an exception had left it.

@@ -21,6 +21,10 @@ from raylaunch.state._checkpoints.urls import absolute_path, without_password
 
 #: The paths that this process has opened.
 _opened_paths: set[str] = set()
+#: Whether the training run that this process has opened last comes from an earlier run. See `is_new_run`.
+_is_training_inherited = False
+#: The totals of this process's loops, by path.
+_totals_by_path: dict[str, set[int]] = {}
 
 
 class RunLink:
@@ -41,6 +45,12 @@ class RunLink:
         """Let the program skip the interrupted loop if that loop was a later `train` or `fit` with this path."""
         if self._client.interrupted_path.startswith((f"{self._path.rstrip('/')}/", f"{self._path}-")):
             _opened_paths.add(self._client.interrupted_path)
+
+    def record_total(self, total: int) -> frozenset[int]:
+        """Record the total of a loop, and return the totals of all loops that this process has begun on the path."""
+        totals = _totals_by_path.setdefault(self._path, set())
+        totals.add(total)
+        return frozenset(totals)
 
     def begin_loop(self, *, has_resumed: bool, action: StateAction = StateAction.BEGAN) -> None:
         """Report the start of the loop. Raise `StateError` if it takes the place of an interrupted loop."""
@@ -88,6 +98,21 @@ def is_first_generation() -> bool:
 def is_restart() -> bool:
     """Return whether an earlier generation of this run has existed, under raylaunch or torchrun."""
     return not is_first_generation() or get_context().restart_count > 0
+
+
+def is_new_run() -> bool:
+    """Return whether the program may differ from the one that has saved the training run that was opened last.
+
+    That holds for a restart too, if the earlier generations have failed before they could compare the program with
+    that training run. torchrun even restarts a program that State has refused.
+    """
+    return _is_training_inherited or not is_restart()
+
+
+def record_origin(*, earlier_run_path: str | None) -> None:
+    """Record the path of the training run that is being opened, if an earlier run has saved it, or else None."""
+    global _is_training_inherited  # noqa: PLW0603 - like the generation, this is a fact about the process
+    _is_training_inherited = earlier_run_path is not None and earlier_run_path not in Client().earlier_paths
 
 
 def announce_early_stop() -> None:

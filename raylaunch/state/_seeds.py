@@ -13,39 +13,41 @@ import torch
 
 from raylaunch._client import has_program_seed
 from raylaunch._internal.failures.errors import StateError
-from raylaunch.state._run_link import is_restart
+from raylaunch.state._run_link import is_new_run
 
-#: The seed that the latest resume in this process has left in torch's generator.
+#: The seed with which a resume has last replaced the seed of torch's generator.
 _restored_seed: int | None = None
 
 
 class Seed(NamedTuple):
     """The seed of torch's global generator."""
 
-    value: int
-    #: False if the value comes from torch, from raylaunch, or from the resume of an earlier State.
+    #: None if the resume of an earlier State has replaced the program's seed.
+    value: int | None
+    #: Whether the program has set the value, and not torch or raylaunch.
     is_chosen: bool
 
 
 def read_seed() -> Seed:
     value = torch.initial_seed()
-    return Seed(value, is_chosen=has_program_seed() and value != _restored_seed)
+    return Seed(None, is_chosen=False) if value == _restored_seed else Seed(value, is_chosen=has_program_seed())
 
 
 def with_seed(seeds: Iterable[int], seed: Seed) -> tuple[int, ...]:
-    """Add a seed to the record of a training run. A later run may restore any seed, even if it wasn't chosen."""
-    return tuple(dict.fromkeys([*seeds, seed.value]))
+    """Add a seed to the record of a training run. An unseeded run counts too, so that a later choice is noticed."""
+    return tuple(seeds if seed.value is None else dict.fromkeys([*seeds, seed.value]))
 
 
-def record_restored_seed() -> None:
-    """Keep the next training run of this process from taking the current seed for the program's choice."""
+def record_restored_seed(*, replaced: int) -> None:
+    """Keep the later training runs of this process from taking a resume's seed for the program's choice."""
     global _restored_seed  # noqa: PLW0603 - the generator is global too
-    _restored_seed = torch.initial_seed()
+    if torch.initial_seed() != replaced:
+        _restored_seed = torch.initial_seed()
 
 
 def refuse_other_seed(seed: Any, *, saved: Collection[Any], policy: str, name: str = "torch's seed") -> None:
     """Raise `StateError` if a new run's chosen seed isn't among the `saved` seeds of a complete training run."""
-    if saved and seed not in saved and policy == "error" and not is_restart():
+    if saved and seed not in saved and policy == "error" and is_new_run():
         raise StateError(
             f"the saved training run is complete, and {name} was {next(iter(saved))}, so the program's {seed} would"
             " have no effect. For a new experiment, choose another path, or with Trainer another output_dir. For the"

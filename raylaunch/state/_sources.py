@@ -17,6 +17,7 @@ from raylaunch.state._candidates import CheckpointId, SnapshotId, candidates
 from raylaunch.state._checkpoints.checksums import UnreadableError
 from raylaunch.state._format import Leaf, Structure
 from raylaunch.state._peers import PeerGroup
+from raylaunch.state._run_link import record_origin
 from raylaunch.state._snapshots.memory import SnapshotStore
 
 if TYPE_CHECKING:
@@ -87,6 +88,11 @@ def find_sources(
                 for checkpoint in checkpoints
                 if checkpoint.step <= newest_snapshot_step or checkpoint_store.is_from_this_run(checkpoint)
             ]
+
+    earlier_run_path = None
+    if checkpoint_store is not None and checkpoints and not labels:
+        earlier_run_path = None if checkpoint_store.is_from_this_run(max(checkpoints)) else checkpoint_store.path
+    record_origin(earlier_run_path=earlier_run_path)
 
     return ResumeSources(
         candidates=[candidate for candidate in candidates(labels, checkpoints) if candidate.step >= first_step],

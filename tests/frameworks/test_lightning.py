@@ -582,9 +582,9 @@ def test_a_restart_that_skips_a_finished_fold_is_refused(trainings, tmp_path, mo
         trainer.fit(trainings.Model(tmp_path, trainings.crashes_at()), loader)
 
     fit(0.0)
-    monkeypatch.setattr("raylaunch.integrations._starting_point.is_restart", lambda: True)
+    monkeypatch.setattr("raylaunch.state._run_link.is_restart", lambda: True)
     fit(0.0)
-    with pytest.raises(StateError, match="other data"):
+    with pytest.raises(StateError, match=r"other data.*after the restart"):
         fit(1.0)
 
 

@@ -7,6 +7,7 @@ import types
 
 import pytest
 import torch
+from torch.utils.data import DataLoader, SubsetRandomSampler, WeightedRandomSampler
 
 from raylaunch import StateError
 from raylaunch.integrations import _calls
@@ -119,19 +120,58 @@ def test_lightning_continues_with_another_seed_but_refuses_it_for_a_finished_tra
     assert run(103, hyperparameter_policy="saved") == run(102) == run(101) == weights
 
 
-def test_lightning_refuses_the_sampler_of_another_fold(tmp_path):
+def fit(path, *, limit=1.0, epochs=1, policy="error", callbacks=(), **loader):
+    """Return the weights after a training with these arguments of the loader."""
     trainings = importlib.import_module("tests.frameworks.programs.lightning_trainings")
+    options = {"hyperparameter_policy": policy, "save_interval_seconds": 0}
+    trainer, model = trainings.build(
+        "Model", path, options=options, limit_train_batches=limit, max_epochs=epochs, callbacks=list(callbacks)
+    )
+    model.train_dataloader = lambda: DataLoader(trainings.Samples(20), **{"batch_size": 4, **loader})
+    trainer.fit(model)
+    return trainings.outcome(trainer, model)["weights"]
 
-    def run(indices):
-        trainer, model = trainings.build("Model", tmp_path, options={})
-        sampler = torch.utils.data.SubsetRandomSampler(indices)
-        model.train_dataloader = lambda: torch.utils.data.DataLoader(trainings.Samples(20), 4, sampler=sampler)
-        trainer.fit(model)
-        return trainings.outcome(trainer, model)["weights"]
 
-    assert run(range(8)) == run(range(8))
-    with pytest.raises(StateError, match="sampler differs"):
-        run(range(8, 16))
+@pytest.mark.parametrize(
+    ("first", "second", "cause"),
+    [
+        ({"sampler": SubsetRandomSampler(range(8))}, {"sampler": SubsetRandomSampler(range(8, 16))}, "sampler"),
+        ({}, {"sampler": SubsetRandomSampler(range(8))}, "sampler"),
+        ({}, {"shuffle": True}, "sampler"),
+        ({}, {"drop_last": True}, "drop_last"),
+        ({}, {"batch_size": 2}, "batch size was 4"),
+        ({"limit": 1}, {}, "limit_train_batches was 1"),
+    ],
+)
+def test_lightning_refuses_other_batches_for_a_finished_training(tmp_path, first, second, cause):
+    weights = fit(tmp_path, **first)
+    with pytest.raises(StateError, match=rf'{cause}.*hyperparameter_policy="saved"'):
+        fit(tmp_path, **second)
+    assert fit(tmp_path, **first) == fit(tmp_path, policy="saved", **second) == weights
+
+
+def test_lightning_accepts_a_sampler_whose_changed_weights_the_program_restores(tmp_path):
+    from lightning.pytorch import Callback
+
+    class Mining(Callback):
+        def __init__(self):
+            self.sampler = WeightedRandomSampler([1] * 20, 8)
+
+        def on_train_epoch_end(self, *_):
+            self.sampler.weights[0] += 1
+
+        def state_dict(self):
+            return {"weights": self.sampler.weights.tolist()}
+
+        def load_state_dict(self, state):
+            self.sampler.weights.copy_(torch.tensor(state["weights"]))
+
+    def run(path, epochs):
+        mining = Mining()
+        return fit(path, epochs=epochs, callbacks=[mining], sampler=mining.sampler), mining.sampler.weights[0]
+
+    assert run(tmp_path, 1) == run(tmp_path, 1)
+    assert run(tmp_path, 2)[1] == 3
 
 
 def test_a_reference_model_that_trainers_checkpoints_omit_is_refused():
@@ -187,7 +227,9 @@ def test_an_uninitialized_cache_is_accepted_but_other_samples_are_refused(tmp_pa
         def on_step_end(self, _args, state, control, *, model, **_):
             control.should_training_stop |= state.global_step == model.stopping_step
 
-    def new_run(*, failing_step=None, stopping_step=None, seed=42, policy="error", max_steps=4, **contents):
+    def new_run(
+        *, failing_step=None, stopping_step=None, seed=42, policy="error", max_steps=4, drop_last=False, **contents
+    ):
         _calls.outcomes_by_path.clear()
         model = Model()
         model.failing_step = failing_step
@@ -203,6 +245,7 @@ def test_an_uninitialized_cache_is_accepted_but_other_samples_are_refused(tmp_pa
             str(tmp_path),
             max_steps=max_steps,
             seed=seed,
+            dataloader_drop_last=drop_last,
             per_device_train_batch_size=2,
             auto_find_batch_size=framework == "fallback",
         )
@@ -225,3 +268,7 @@ def test_an_uninitialized_cache_is_accepted_but_other_samples_are_refused(tmp_pa
         assert new_run(value=1.0, garbage=-2.0, seed=2, policy="saved") == 4
         with pytest.raises(StateError, match=r'4 steps.*limit is 3.*ignore_warnings=\["total"\]'):
             new_run(value=1.0, garbage=-2.0, seed=1, max_steps=3)
+        with pytest.raises(StateError, match="drop_last differs"):
+            new_run(value=1.0, garbage=-2.0, seed=1, drop_last=True)
+        assert new_run(value=1.0, garbage=-2.0) == 4  # This seed has begun the training.
+        assert new_run(value=1.0, garbage=-2.0, seed=2, max_steps=5) == 5

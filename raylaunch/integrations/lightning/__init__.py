@@ -9,6 +9,7 @@ Read the modules in this order:
 - _callback.py defines the public callback, which forwards Lightning's hooks to a `FitHandler`.
 - _fit.py defines `FitHandler`, which chooses where to resume from, and saves between steps.
 - _resume.py returns a new process to the point at which a snapshot was taken.
+- _experiment.py refuses a program that differs from the saved experiment.
 - _contents.py saves and restores callbacks, schedulers and other state besides the weights and optimizers.
 - _data.py defines a batch sampler that can resume in the middle of an epoch, at any world size.
 - _loader.py installs that batch sampler in each training loader.

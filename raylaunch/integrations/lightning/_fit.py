@@ -37,7 +37,6 @@ from raylaunch.integrations._fallback import SETTINGS_KEY, check_fallback_settin
 from raylaunch.integrations._pretrained import pretrained_keys
 from raylaunch.integrations._starting_point import (
     announce_abandoned_copy,
-    check_same_data,
     is_new_choice,
     is_restart_of,
     prefers_state,
@@ -45,6 +44,7 @@ from raylaunch.integrations._starting_point import (
     warn_if_request_is_superseded,
 )
 from raylaunch.integrations.lightning import _contents, _support
+from raylaunch.integrations.lightning._experiment import check_data, check_skipped_training
 from raylaunch.integrations.lightning._fallback import CheckpointFallback, read_index
 from raylaunch.integrations.lightning._files import CheckpointNames, identify_request, is_last_checkpoint
 from raylaunch.integrations.lightning._loader import LoaderTracker
@@ -52,11 +52,11 @@ from raylaunch.integrations.lightning._resizing import WorldSizeAdapter
 from raylaunch.integrations.lightning._resume import FitProgress, PendingResume, reopened_loop
 from raylaunch.integrations.lightning._support import find_callbacks, wrap_method
 from raylaunch.state import SavedState
-from raylaunch.state._data.samples import without_caches, without_changed_parts
+from raylaunch.state._data.samples import without_changed_parts
 from raylaunch.state._driven import DrivenState
 from raylaunch.state._entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
 from raylaunch.state._entries.settings import read_settings
-from raylaunch.state._seeds import Seed, read_seed, refuse_other_seed, with_seed
+from raylaunch.state._seeds import Seed, read_seed, with_seed
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -372,31 +372,8 @@ class FitHandler:
             # `ModelCheckpoint` never deletes the file in `_ckpt_path`, so this protects the user's checkpoint.
             vars(self._connector)["_ckpt_path"] = self._user_ckpt_path
             self._resume.on_train_start()
-            progress = self._resume.progress
-            if progress.loader_epoch == self.loaders.creation_epoch:  # The data may depend on the epoch.
-                digest = self.loaders.data_digest
-                if trainer.is_global_zero:
-                    digest = without_caches(digest, self.loaders.dataset, saved=progress.data_digest)
-                digest = digest | self.loaders.sampler_part
-                saved_digest, digest = trainer.strategy.broadcast((progress.data_digest, digest))
-                is_finished = not progress.is_in_epoch and not trainer.reload_dataloaders_every_n_epochs
-                has_policy = self._state_options["hyperparameter_policy"] != "error"
-                accepts_change = has_policy or bool(trainer.reload_dataloaders_every_n_epochs)
-                check_same_data(
-                    saved_digest, digest, path=self._path, is_finished=is_finished, accepts_change=accepts_change
-                )
-
-    def _refuse_lowered_limits(self, progress: FitProgress) -> None:
-        is_in_epoch = progress.is_in_epoch and progress.loop[_support.BATCH_PROGRESS]["current"]["completed"] > 0
-        saved_counts = progress.position.get("counts", self._size_adapter.counts)
-        _support.refuse_lowered_limits(
-            self._trainer,
-            begun_epochs=progress.loop["epoch_progress"]["current"]["processed"] + is_in_epoch,
-            step=progress.global_step,
-            saved_max_steps=saved_counts["values"].get("max_steps"),
-            path=self._path,
-            ignored=self._state_options["ignore_warnings"],
-        )
+            policy = self._state_options["hyperparameter_policy"]
+            check_data(trainer, self._resume.progress, self.loaders, path=self._path, policy=policy)
 
     def on_train_epoch_start(self) -> None:
         """Continue a pending resume, and record the generator states and the numbers of parameter groups.
@@ -472,6 +449,7 @@ class FitHandler:
         batch_sampler = self.loaders.batch_sampler
         assert batch_sampler is not None
         self._size_adapter.adapt_to_epoch(batch_sampler)
+        self.loaders.forget_changed_sampler()
         if not is_first_batch:
             return
 
@@ -550,7 +528,7 @@ class FitHandler:
             has_stopped_early=_support.has_stopped_early(trainer),
             stopped_in_run=_support.stopped_run(trainer),
             unfinished_epoch=self.unfinished_epoch,
-            data_digest=self.loaders.data_digest | self.loaders.sampler_part,
+            data_digest=self.loaders.data_digest,
             run_id=get_context().run_id,
             request=self._request,
             seeds=with_seed(() if self._saved_progress is None else self._saved_progress.seeds, self._seed),
@@ -619,10 +597,16 @@ class FitHandler:
         if self._resume is not None:
             # The resume is still pending, so the loaded training had no steps left.
             progress = self._resume.progress
-            self._refuse_lowered_limits(progress)  # Not earlier, because `on_train_start` hooks may raise the limits.
-            if self._seed.is_chosen:
-                policy = self._state_options["hyperparameter_policy"]
-                refuse_other_seed(self._seed.value, saved=progress.seeds, policy=policy)
+            batch_sampler = self.loaders.batch_sampler
+            check_skipped_training(  # Not earlier, because `on_train_start` hooks may raise the limits.
+                self._trainer,
+                progress,
+                seed=self._seed,
+                counts=self._size_adapter.counts,
+                batch_size=None if batch_sampler is None else batch_sampler.batch_size,
+                path=self._path,
+                options=self._state_options,
+            )
             if progress.has_stopped_early:
                 advice = "It has stopped early, which is final"
             elif is_restart_of(progress.stopped_in_run):
@@ -641,6 +625,7 @@ class FitHandler:
             self._begin_steps()
 
         if self._state is not None:
+            self.loaders.forget_changed_sampler()
             self.loaders.data_digest = without_changed_parts(self.loaders.data_digest, self.loaders.dataset)
             # Rank 0 may be slow at the end of an epoch, and `close` waits only briefly for the other ranks.
             self._trainer.strategy.barrier()

@@ -10,7 +10,8 @@ from typing import Any
 
 from raylaunch.integrations.lightning import _data
 from raylaunch.integrations.lightning._resizing import WorldSizeAdapter
-from raylaunch.state._data.samples import data_digest, sampler_part
+from raylaunch.state._data.arguments import argument_parts, without_changed_sampler
+from raylaunch.state._data.samples import data_digest
 from raylaunch.state._entries.generators import preserve_cpu_generators
 
 
@@ -29,8 +30,6 @@ class LoaderTracker:
         #: The data set of `train_loader`, and its `data_digest`.
         self.dataset: Any = None
         self.data_digest: dict[str, str] = {}
-        #: The `sampler_part` of `train_loader`, which completes that digest.
-        self.sampler_part: dict[str, str] = {}
         #: Whether any validation batch has run, including before a restart.
         self.has_validated = False
 
@@ -59,7 +58,8 @@ class LoaderTracker:
             # The data of a reloaded loader may depend on the model or on random numbers.
             self.data_digest = data_digest(loader.dataset, reads_contents=not trainer.reload_dataloaders_every_n_epochs)
             if not trainer.reload_dataloaders_every_n_epochs:
-                self.sampler_part = sampler_part(_data.base_sampler(loader.batch_sampler.sampler))
+                batches = loader.batch_sampler
+                self.data_digest |= argument_parts(sampler=_selector(batches), drop_last=batches.drop_last)
             self.batch_sampler = _data.ResumableBatchSampler(
                 loader,
                 trainer=trainer,
@@ -72,8 +72,18 @@ class LoaderTracker:
         self.train_loader = process_dataloader(loader)
         return self.train_loader
 
+    def forget_changed_sampler(self) -> None:
+        if self.batch_sampler is not None:
+            self.data_digest = without_changed_sampler(self.data_digest, _selector(self.batch_sampler))
+
     def fallback_reason(self) -> str | None:
         """Return the reason why the position in the training data can't be restored, or None if it can."""
         if self._trainer.train_dataloader is not self.train_loader:
             return "the training has several loaders"
         return self._fallback_reason
+
+
+def _selector(batch_sampler: Any) -> Any:
+    """Return the sampler that selects the samples of all ranks."""
+    sampler = _data.base_sampler(batch_sampler.sampler)
+    return batch_sampler.sampler if sampler is None else sampler

@@ -108,8 +108,8 @@ class TrainerCheckpoint:
     branch: str | None
     #: The `data_digest` of the training data. Only the fallback records it.
     data_digest: dict[str, str]
-    #: The arguments `seed` and `data_seed`. Only the fallback records them.
-    seeds: list[int | None] | None
+    #: The arguments `seed` and `data_seed` of each start, oldest first. Only the fallback records them.
+    seeds: tuple[tuple[int, int | None], ...]
     #: The training's limit on steps. Trainer may make one more step after a resume.
     max_steps: int
     #: Whether `EarlyStoppingCallback` has ended the training.
@@ -183,7 +183,7 @@ def read_checkpoint(directory: Path) -> TrainerCheckpoint | None:
         settings=callbacks.get(SETTINGS_KEY, {}),
         branch=callbacks.get(BRANCH_KEY, {}).get("name"),
         data_digest=callbacks.get(BRANCH_KEY, {}).get("data_digest", {}),
-        seeds=callbacks.get(BRANCH_KEY, {}).get("seeds"),
+        seeds=tuple(map(tuple, callbacks.get(BRANCH_KEY, {}).get("seeds", ()))),
         max_steps=state.get("max_steps", 0),
         is_stopped_early=is_stopped and is_out_of_patience(callbacks) and step < state["max_steps"],
         has_optimizer=is_from_fallback or (has_optimizer_files and has_training_files),

@@ -7,7 +7,7 @@ starting point, before any tensors are loaded.
 from __future__ import annotations
 
 import pickle
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
@@ -20,6 +20,7 @@ from raylaunch.integrations._counts import Counts, keep_counts
 from raylaunch.integrations._starting_point import is_restart_of
 from raylaunch.integrations.transformers._checkpoints import COUNTS_KEY, TrainerCheckpoint
 from raylaunch.integrations.transformers._data import StepLayout
+from raylaunch.state._data.arguments import argument_parts
 from raylaunch.state._entries.settings import CODE_SUFFIX, read_settings
 from raylaunch.state._seeds import refuse_other_seed
 
@@ -27,6 +28,9 @@ from raylaunch.state._seeds import refuse_other_seed
 PROGRESS_KEY = "progress._pickled"
 #: The arguments of Trainer that count steps.
 _COUNT_NAMES = ("max_steps", "warmup_steps", "eval_steps", "eval_delay", "save_steps", "logging_steps")
+
+#: The arguments `seed` and `data_seed`.
+Seeds = tuple[int, int | None]
 
 
 @dataclass(kw_only=True)
@@ -69,7 +73,9 @@ class TrainerProgress:
     #: See `RepeatableSampler.order_seed`.
     order_seed: int | None = None
     #: The arguments `seed` and `data_seed`, or None in a checkpoint of an earlier release.
-    seeds: tuple[int, int | None] | None = None
+    seeds: Seeds | None = None
+    #: The seeds of the earlier starts, oldest first.
+    earlier_seeds: tuple[Seeds, ...] = ()
     #: See `calls.cleanup_directories`.
     cleanup_directories: tuple[str, ...] = ()
     #: The number of steps by which the position in the data lags, because `ignore_data_skip` has begun an epoch anew.
@@ -90,6 +96,10 @@ class TrainerProgress:
     def step(self) -> int:
         """The number of finished steps."""
         return int(self.fields["global_step"])
+
+    @property
+    def all_seeds(self) -> tuple[Seeds, ...]:
+        return () if self.seeds is None else tuple(dict.fromkeys([*self.earlier_seeds, self.seeds]))
 
     def is_stopped(self) -> bool:
         """Return whether a callback stopped training, and that decision still applies.
@@ -178,10 +188,16 @@ def moving_reference(trainer: Any) -> Any:
     return None
 
 
-def refuse_other_seeds(saved: Sequence[int | None] | None, args: Any, *, policy: str) -> None:
-    """Raise `StateError` on rank 0 if a new run would get a finished training run that has `saved` other seeds."""
-    if args.process_index == 0 and saved is not None:
-        refuse_other_seed((args.seed, args.data_seed), saved=[tuple(saved)], policy=policy, name="(seed, data_seed)")
+def refuse_other_seeds(saved: Collection[Seeds], args: Any, *, policy: str) -> None:
+    """Raise `StateError` on rank 0 if a new run would get a finished training run that has had other seeds."""
+    if args.process_index == 0:
+        refuse_other_seed((args.seed, args.data_seed), saved=saved, policy=policy, name="(seed, data_seed)")
+
+
+def loader_parts(args: Any) -> dict[str, str]:
+    """Return the parts of the data's digest that describe the loader. Each release has some of these arguments."""
+    names = ("dataloader_drop_last", "train_sampling_strategy", "group_by_length")
+    return argument_parts(**{name: getattr(args, name) for name in names if hasattr(args, name)})
 
 
 def refuse_moving_reference(trainer: Any, *, ignored: Collection[str]) -> None:

@@ -52,8 +52,10 @@ from raylaunch.integrations.transformers._checkpoints import (
     reject_missing_checkpoint,
 )
 from raylaunch.integrations.transformers._contents import (
+    Seeds,
     StartingPoint,
     export_callbacks,
+    loader_parts,
     refuse_moving_reference,
     refuse_other_seeds,
     restore_callbacks,
@@ -110,23 +112,22 @@ def train_with_checkpoints(
 
     # The program may shard its data itself, so the digests of different world sizes have no key in common.
     name = f"data of {args.world_size} ranks"
-    digest = data_digest(trainer.train_dataset, name=name)
+    digest = data_digest(trainer.train_dataset, name=name) | loader_parts(args)
     if args.process_index == 0 and checkpoint is not None and checkpoint != requested_checkpoint:
         digest = without_caches(digest, trainer.train_dataset, saved=checkpoint.data_digest, name=name)
     digest = from_rank_0(digest)
     is_stopped = False
+    saved_seeds: tuple[Seeds, ...] = ()
     if checkpoint is not None:
         is_stopped = checkpoint.is_stopped_early and checkpoint == newest_checkpoint
         is_stopped |= not is_abandoning and is_stopped_at(directory, step=checkpoint.step)
         if checkpoint != requested_checkpoint:  # The user may continue a checkpoint with any data.
-            is_finished = checkpoint.step >= checkpoint.max_steps or is_stopped
-            if is_finished:
-                refuse_other_seeds(checkpoint.seeds, args, policy=policy)
+            saved_seeds = checkpoint.seeds
             check_same_data(
                 checkpoint.data_digest,
                 digest,
                 path=directory,
-                is_finished=is_finished,
+                is_finished=checkpoint.step >= checkpoint.max_steps or is_stopped,
                 name=name,
                 is_temporary=getattr(trainer, UNMODIFIED_FLAG, False),
                 accepts_change=policy != "error",
@@ -138,16 +139,21 @@ def train_with_checkpoints(
     # From a checkpoint that the user has named, Trainer may exceed its limit, as without raylaunch.
     is_named = branch.request is not None and checkpoint == requested_checkpoint
     saved_steps = 0 if checkpoint is None or is_named else min(checkpoint.step, checkpoint.max_steps)
+    seeds = list(dict.fromkeys([*saved_seeds, (args.seed, args.data_seed)]))
+
+    def check_limit(max_steps: int) -> None:
+        refuse_lowered_limit(max_steps, count=saved_steps, unit="steps", path=args.output_dir, ignored=ignored)
+        if is_stopped or saved_steps >= max_steps:
+            refuse_other_seeds(saved_seeds, args, policy=policy)
+
     callback = _FallbackCallback(
         trainer,
         layout=initial_layout,
         counts=counts,
         settings=settings,
         is_resumed=is_from_raylaunch,
-        branch={"name": branch.name, "data_digest": digest, "seeds": [args.seed, args.data_seed]},
-        check_limit=functools.partial(
-            refuse_lowered_limit, count=saved_steps, unit="steps", path=args.output_dir, ignored=ignored
-        ),
+        branch={"name": branch.name, "data_digest": digest, "seeds": seeds},
+        check_limit=check_limit,
         write_branch=functools.partial(branch.write, directory, new_start=checkpoint if is_abandoning else None),
     )
     missing = missing_attributes(trainer, *SAVING_ATTRIBUTES)

@@ -31,6 +31,7 @@ from raylaunch.integrations.transformers._contents import (
     StartingPoint,
     TrainerProgress,
     export_callbacks,
+    loader_parts,
     moving_reference,
     refuse_other_seeds,
     restore_callbacks,
@@ -153,6 +154,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
             data_digest=self._data_digest,
             order_seed=self._sampler.order_seed(),
             seeds=(trainer.args.seed, trainer.args.data_seed),
+            earlier_seeds=() if self._start.progress is None else self._start.progress.all_seeds,
             cleanup_directories=tuple(sorted(cleanup_directories)),
             repeated_steps=self._repeated_steps,
             metrics=save_metrics(self._find_metrics()),
@@ -204,7 +206,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         trainer = self._trainer
         progress = self._start.progress
         self._dataset = loader.dataset
-        self._data_digest = data_digest(self._dataset)
+        self._data_digest = data_digest(self._dataset) | loader_parts(trainer.args)
         self._sampler = RepeatableSampler(
             loader,
             initial=self._start.layout,
@@ -237,8 +239,8 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
             )
         if start.progress is not None:
             path = self._state_options["path"] or args.output_dir
-            if start.progress.is_stopped_early or start.progress.step >= start.progress.fields["max_steps"]:
-                refuse_other_seeds(start.progress.seeds, args, policy=self._state_options["hyperparameter_policy"])
+            if start.progress.is_stopped_early or start.progress.step >= state.max_steps:
+                refuse_other_seeds(start.progress.all_seeds, args, policy=self._state_options["hyperparameter_policy"])
             is_finished = start.progress.final_generators is not None
             is_temporary = getattr(trainer, _support.UNMODIFIED_FLAG, False)
             digest = self._data_digest

@@ -29,16 +29,10 @@ from torch.utils.data import DataLoader, Dataset, default_collate, get_worker_in
 
 from raylaunch._internal.failures.errors import StateError
 from raylaunch._internal.private_apis import torch_private
+from raylaunch.state._data.arguments import argument_parts, without_changed_sampler
 from raylaunch.state._data.digest import dataset_digest, find_subsets, subset_indices
 from raylaunch.state._data.permutation import MAX_STORED_PERMUTATION
-from raylaunch.state._data.samples import (
-    SAME_DATA_ADVICE,
-    SAMPLER_PART,
-    digest_outside_entries,
-    find_other_part,
-    sampler_part,
-    without_caches,
-)
+from raylaunch.state._data.samples import advice_for, digest_outside_entries, find_other_part, without_caches
 from raylaunch.state._data.sampling import EpochOrder, sampler_length, set_sampler_epoch
 from raylaunch.state._data.seeding import seed_from_generators, seeded_sampler
 from raylaunch.state._data.step_size import record_step_size
@@ -46,7 +40,7 @@ from raylaunch.state._entries.generators import derive_seed, preserve_cpu_genera
 from raylaunch.state._format import DataOrder, LoaderPosition
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages
 from raylaunch.state._peers import PeerGroup
-from raylaunch.state._run_link import is_restart
+from raylaunch.state._run_link import is_first_generation, is_new_run
 
 _MIXED_USE_MESSAGE = "a loader can't be both iterated and read with endless(). Create a loader for each purpose"
 #: The number of rank 0's indices that the other ranks look for in their subsets.
@@ -169,7 +163,7 @@ class BatchSource:
     def _smallest_step(self) -> int:
         return self.order.global_batch_size if self.drop_last or self._is_endless else 1
 
-    def restore(self, saved: LoaderPosition | None, *, is_new_run: bool) -> None:
+    def restore(self, saved: LoaderPosition | None) -> None:
         """Continue at the saved position, if any, and refuse a new run whose arguments or data have changed."""
         self.adopt_program_seeds()
         if saved is not None and self._explicit_seed in (None, saved.order.seed):
@@ -184,13 +178,13 @@ class BatchSource:
                 # A program for 7336ade5 has to multiply its global_batch_size in order to keep its steps.
                 with_saved_size = replace(order, global_batch_size=saved.order.global_batch_size)
                 may_be_upgrade = saved.initial_parts is None and with_saved_size == saved.order
-                if not is_restart() and not may_be_upgrade:
+                if is_new_run() and not may_be_upgrade:
                     self._refuse_change(f"the loader has changed: {_describe_differences(saved.order, order)}")
                 self._warn_about_changed_arguments(saved.order, order)
                 # A program whose global batch follows the world size may take correspondingly fewer of them in a step.
                 self.position = replace(self.position, usual_step=None)
 
-        if is_new_run or self.position.initial_data is None:
+        if is_new_run() or self.position.initial_data is None:
             self._compare_data()
         self.entries = []  # The loop may replace an entry, such as a copy of the model, which must then be freed.
 
@@ -201,36 +195,35 @@ class BatchSource:
         saved_parts: Mapping[str, str | None] = {" split": saved_split}
         if saved.initial_parts is not None:
             saved_parts = saved.initial_parts
-        may_refuse = saved_split is not None and not is_restart() and "data" not in self._messages.ignored
+        may_refuse = saved_split is not None and is_new_run() and "data" not in self._messages.ignored
 
         parts = digest_outside_entries(self.dataset, self.entries) if self._peers.rank == 0 else {}
         if may_refuse and self.order.length == saved_length:
             parts = without_caches(parts, self.dataset, saved=saved_parts, name="")
-        parts |= sampler_part(self.sampler, name="") | {" drop_last": str(self.drop_last)}
+        parts |= argument_parts(sampler=self.sampler, drop_last=self.drop_last)
         subsets = find_subsets(self.dataset)
         (splits, parts), *others = self._peers.gather(([*map(dataset_digest, [self.dataset, *subsets])], parts))
         split, *subset_splits = splits
         is_sharded = any(other_splits != splits for other_splits, _ in others)
-        if is_sharded and not is_restart():
+        if is_sharded and is_first_generation():
             self._require_disjoint_subsets(subsets, rank_0_splits=subset_splits)
 
         length = self.order.length
-        other_part = find_other_part(parts, saved=saved_parts)
+        other_part = find_other_part(parts, saved=saved_parts, name="")
         # Rank 0's shard depends on the world size, so it says nothing about the whole data.
         if may_refuse and not is_sharded:
             if length not in (saved_length, saved.last_length):
                 self._refuse_change(f"the data set has {length} samples, but had {saved_length}")
             elif length == saved_length and other_part is not None:
                 self._refuse_change(
-                    f"the saved training run had other data (data{other_part} differs). {SAME_DATA_ADVICE}"
+                    f"the saved training run had other data ({other_part} differs). {advice_for(other_part)}"
                 )
         self.position = replace(saved, initial_data=(length, None if is_sharded else split), initial_parts=parts)
 
-    def _forget_changed_sampler(self) -> None:
+    def forget_changed_sampler(self) -> None:
         """Stop comparing a sampler that the loop has changed, because an entry may carry that change to a new run."""
-        parts = dict(self.position.initial_parts or {})
-        first_digest = parts.pop(SAMPLER_PART, None)
-        if first_digest is not None and first_digest not in sampler_part(self.sampler).values():
+        if self.sampler is not None and self.position.initial_parts is not None:
+            parts = without_changed_sampler(self.position.initial_parts, self.sampler)
             self.position = replace(self.position, initial_parts=parts)
 
     def _require_disjoint_subsets(self, subsets: list[Any], *, rank_0_splits: list[str]) -> None:
@@ -253,7 +246,7 @@ class BatchSource:
 
     def _report_other_samples(self, problem: str, *, is_mistake: bool) -> None:
         """Refuse a mistake in a new run, which has trained nothing yet. Otherwise, warn."""
-        if is_mistake and not is_restart():
+        if is_mistake and is_new_run():
             self._refuse_change(problem)
         self._messages.warn(problem)
 
@@ -383,7 +376,7 @@ class BatchSource:
 
     def move_to_epoch(self, epoch: int) -> None:
         """Move to the beginning of an epoch, whose order is drawn when its first batch is requested."""
-        self._forget_changed_sampler()
+        self.forget_changed_sampler()
         self.position = replace(self.position, epoch=epoch, items=0, sampler_digest=None)
         self._epoch_order = None
         self._batches = None
@@ -403,7 +396,7 @@ class BatchSource:
         if is_first_draw and self._is_resumed:
             self._check_length()
 
-        self._forget_changed_sampler()
+        self.forget_changed_sampler()
         before = self.position
         length = len(self.dataset)
         if before.items > 0:  # Samples that were added during an epoch belong to the next epoch.

@@ -19,15 +19,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import (
-    BatchSampler,
-    ConcatDataset,
-    Dataset,
-    IterableDataset,
-    RandomSampler,
-    SubsetRandomSampler,
-    WeightedRandomSampler,
-)
+from torch.utils.data import ConcatDataset, Dataset, IterableDataset
 from xxhash import xxh3_64_hexdigest
 
 from raylaunch.state._data.digest import dataset_digest
@@ -53,20 +45,11 @@ _GROUPS = (dict, list, tuple)
 _NUMBERS = (int, float, np.number, np.bool_)
 #: The number of samples that are loaded to find a cache. It is odd, so that the middle row is among them.
 _PROBED_SAMPLES = 5
-#: The attributes with which torch's samplers select their samples. Another sampler may keep random numbers or caches.
-_SAMPLER_ARGUMENTS: dict[type, tuple[str, ...]] = {
-    BatchSampler: ("sampler", "batch_size", "drop_last"),
-    RandomSampler: ("replacement", "num_samples"),
-    SubsetRandomSampler: ("indices",),
-    WeightedRandomSampler: ("weights", "num_samples", "replacement"),
-}
-#: The end of the key of a sampler's part in a digest.
-SAMPLER_PART = " sampler"
-#: How a message names the parts that aren't containers.
-_PART_NAMES = {"split": "length or Subset", "sampler": "sampler", "drop_last": "drop_last"}
+#: The beginning of the keys of the parts that describe the loader's arguments (see `arguments.py`).
+ARGUMENT_PREFIX = "the loader's "
 
 #: What to do if the data differs although the program should have the same samples.
-SAME_DATA_ADVICE = (
+_SAME_DATA_ADVICE = (
     "The order of the samples counts too, so sort any list of files, and seed the split, the shuffle or the creation of"
     " random data. If that attribute isn't data, wrap it in a types.SimpleNamespace, whose contents aren't compared"
 )
@@ -95,30 +78,34 @@ def digest_outside_entries(dataset: Any, entries: list[Any]) -> dict[str, str]:
     return parts if is_restored else parts | {" split": dataset_digest(dataset)}
 
 
-def sampler_part(sampler: Any, *, name: str = "data") -> dict[str, str]:
-    """Return the part of a digest that describes one of torch's samplers, or a list of indices."""
-    summary = _summarize_sampler(sampler)
-    return {} if summary is None else {name + SAMPLER_PART: text_digest(summary)}
-
-
-def _summarize_sampler(value: Any) -> object:
-    if type(value) in _SAMPLER_ARGUMENTS:
-        return [_summarize_sampler(getattr(value, name)) for name in _SAMPLER_ARGUMENTS[type(value)]]
-    return _summarize(value, budget=_BUDGET, depth=0) if _is_container(value) or isinstance(value, _NUMBERS) else None
+def summarize(value: Any) -> object:
+    """Return a sample of a plain value or a container whose `repr` is equal in all processes, or else None."""
+    is_known = _is_container(value) or isinstance(value, (*_NUMBERS, str))
+    return _summarize(value, budget=_BUDGET, depth=0) if is_known else None
 
 
 def without_changed_parts(digest: dict[str, str], dataset: Any, *, name: str = "data") -> dict[str, str]:
     """Return a digest without the parts that training has changed. A restart may see their old or new contents."""
-    return dict(digest.items() & data_digest(dataset, name=name).items())
+    current = data_digest(dataset, name=name)
+    return {key: part for key, part in digest.items() if key.startswith(ARGUMENT_PREFIX) or current.get(key) == part}
 
 
 def find_other_part(digest: Mapping[str, str], *, saved: Mapping[str, str | None], name: str = "data") -> str | None:
     """Name a part that differs. A list of files has two digests, and one of them must match."""
     for key, part in digest.items():
         if key in saved and set(part.split()).isdisjoint(str(saved[key]).split()):
-            attribute, _, kind = key.replace(name, "data", 1).partition(" ")
-            return f"{attribute}'s {_PART_NAMES[kind]}" if kind in _PART_NAMES else attribute
+            if key.startswith(ARGUMENT_PREFIX):
+                return key
+            attribute, _, kind = key.removeprefix(name).partition(" ")
+            return f"data{attribute}'s length or Subset" if kind == "split" else f"data{attribute}"
     return None
+
+
+def advice_for(part: str) -> str:
+    """Say what to do if a result of `find_other_part` differs although the experiment should be the same."""
+    if part.startswith(ARGUMENT_PREFIX):
+        return "Keep that argument, seed any random choice of samples, and change a sampler only between epochs"
+    return _SAME_DATA_ADVICE
 
 
 def without_caches(
@@ -128,7 +115,7 @@ def without_caches(
 
     A cache from `torch.empty` begins with other contents in each process.
     """
-    if find_other_part(digest, saved=saved) is None:
+    if find_other_part(digest, saved=saved, name=name) is None:
         return digest
     owners: dict[int, Any] = {}
     _digest_parts(dataset, budget=_BUDGET, seen=owners)

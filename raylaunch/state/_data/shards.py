@@ -29,7 +29,7 @@ from raylaunch.state._data.step_size import record_step_size
 from raylaunch.state._format import DataOrder, LoaderPosition, TrainedRows
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages
 from raylaunch.state._peers import PeerGroup
-from raylaunch.state._run_link import is_restart
+from raylaunch.state._run_link import is_new_run
 
 #: If no save comes first, the ranks merge their ids after this many batches, which limits the memory for the ids.
 MERGE_BATCHES = 1000
@@ -87,11 +87,11 @@ class ShardSource:
                 f"{order.global_batch_size}, because Ray Data gives all {batch_count} batches of a step the same size"
             )
 
-    def restore(self, saved: LoaderPosition | None, *, is_new_run: bool) -> None:  # noqa: ARG002
+    def restore(self, saved: LoaderPosition | None) -> None:
         if len(set(self._peers.gather((self._shard.name, self.order)))) > 1:
             raise StateError("the ranks' loaders differ. Give state.loader the same arguments on all ranks")
         if saved is not None:
-            if saved.order.global_batch_size != self.order.global_batch_size and not is_restart():
+            if saved.order.global_batch_size != self.order.global_batch_size and is_new_run():
                 self._messages.refuse_mistake(
                     "data",
                     f"the loader has changed: global_batch_size is {self.order.global_batch_size}, but was"

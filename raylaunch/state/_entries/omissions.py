@@ -53,10 +53,16 @@ class OmissionCheck:
         self._first_states: weakref.WeakKeyDictionary[Optimizer, Any] = weakref.WeakKeyDictionary()
         self._searched_classes: set[type] = set()
         self._saved_ids: set[int] | None = None
+        #: The ids at the beginning of the loop. The program's dict of entries keeps a replaced scheduler alive.
+        self._first_ids: set[int] = set()
         #: The result of this step's search. A program may have an optimizer for each parameter.
         self._schedulers: list[weakref.ref[LRScheduler]] | None = None
         self._step = 0
         self._left_gradient: LeftGradient | None = None
+
+    def begin(self) -> None:
+        if self.is_enabled and self._finds_schedulers:
+            self._first_ids = saved_ids_of(self._entries)
 
     def watch_gradient(self, parameters: list[Tensor]) -> None:
         """Refuse the next update if it uses the gradients that these parameters have at the end of this step."""
@@ -114,7 +120,7 @@ class OmissionCheck:
                 return
             self._searched_classes.add(type(optimizer))
         if self._finds_schedulers and "scheduler" not in self._messages.ignored:
-            self._check_schedulers(optimizer, self._saved_ids)
+            self._check_schedulers(optimizer, self._saved_ids | self._first_ids)
 
     def _check_schedulers(self, optimizer: Optimizer, saved_ids: set[int]) -> None:
         if self._schedulers is None:

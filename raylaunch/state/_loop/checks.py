@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -14,7 +15,7 @@ from raylaunch.state._entries.omissions import OmissionCheck
 from raylaunch.state._format import NO_LOOP
 from raylaunch.state._loop.status import LoopStatus
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages
-from raylaunch.state._run_link import is_first_generation, is_restart
+from raylaunch.state._run_link import is_first_generation, is_new_run, is_restart
 from raylaunch.state._unused import UnusedStateCheck, cancel_all_checks
 
 if TYPE_CHECKING:
@@ -50,19 +51,27 @@ class StepChecks:
         #: When the warning about a missing path is due, or None if no such warning is pending.
         self._path_warning_at: Deadline | None = None
 
-    def refuse_lowered_total(self) -> None:
-        """Refuse a total that the saved training has exceeded. With a total of 0, the program only loads."""
+    def check_total(self, *, own_totals: frozenset[int]) -> None:
+        """Refuse a total that the saved training has exceeded, unless the program only loads or repeats its stages.
+
+        `own_totals` has the totals of this process's loops on the same path, including the present loop.
+        """
         status = self._status
-        begun_count = status.count + (status.kind == "epochs" and status.position.samples > 0)
-        if 0 < status.total < begun_count and not (self._is_new_training or is_restart()):
+        position = status.position
+        begun_count = status.count + (status.kind == "epochs" and position.samples > 0)
+        is_stage = status.total in position.stage_totals and status.total == max(own_totals)
+        if 0 < status.total < begun_count and is_new_run() and not (self._is_new_training or is_stage):
             self._messages.refuse_mistake(
                 "total",
-                f"the saved training run, with {status.position.step} steps, is beyond"
-                f" state.{status.kind}({status.total}). {FRESH_START_ADVICE}",
-                harmless_if="the longer training's result is wanted, or a later State continues this training run",
+                f"the saved training run, with {position.step} steps, is beyond state.{status.kind}({status.total})."
+                f" {FRESH_START_ADVICE}",
+                harmless_if="the longer training's result is wanted",
             )
+        if status.remaining:
+            status.position = replace(position, stage_totals=own_totals)
 
     def begin(self, *, has_storage: bool) -> None:
+        self.omissions.begin()
         # The global hook must not keep this object alive.
         hook = torch_private.hidden_from_dynamo(self.omissions.after_optimizer_step)
         self._optimizer_hook = register_optimizer_step_post_hook(hook)
@@ -97,7 +106,7 @@ class StepChecks:
             )
         if not self.omissions.has_updated_entries:
             parameters = self._contents.warn_about_pending_gradients()
-            if not (is_restart() or self._contents.is_driven):
+            if is_first_generation() and not self._contents.is_driven:
                 self.omissions.watch_gradient(parameters)
         self.omissions.finish_step()
 
@@ -105,7 +114,7 @@ class StepChecks:
         if step == self._status.resumed_step > 0:  # The program may have asked for its shard during this step.
             self._warn_about_plain_shards()
         is_first_step = self._is_new_training and step == self._status.resumed_step
-        if is_first_step and not (is_restart() or self._contents.is_driven):
+        if is_first_step and is_first_generation() and not self._contents.is_driven:
             self._refuse_half_read_shards()
         if self._path_warning_at is not None and self._path_warning_at.has_passed:
             self._warn_about_missing_path()

@@ -23,7 +23,7 @@ from raylaunch.state._loop.status import EpochSection, LoopPhase, LoopStatus
 from raylaunch.state._loop.unwinding import is_in_comprehension, is_unwinding
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages, announce_long_wait, announce_wait_between_steps
 from raylaunch.state._peers import GROUP_TIMEOUT, PeerGroup
-from raylaunch.state._run_link import RunLink, is_restart
+from raylaunch.state._run_link import RunLink, is_new_run
 from raylaunch.state._saver import Saver
 from raylaunch.state._seeds import read_seed, refuse_other_seed, with_seed
 from raylaunch.state._unused import cancel_all_checks
@@ -137,8 +137,7 @@ class TrainingLoop:
         cancel_all_checks()
         self.status.kind = kind
         self.status.total = total
-        length = 0 if self.status.position.completed_total == total else max(0, total - self.status.count)
-        return _SizedIterator(self._run(), length=length, status=self.status)
+        return _SizedIterator(self._run(), length=self.status.remaining, status=self.status)
 
     def start_open_ended(self, expected_total: int | None) -> Iterator[int]:
         """Return the iterator of `DrivenState.steps_until_closed`."""
@@ -151,7 +150,7 @@ class TrainingLoop:
         status = self.status
         self._begin()
         try:
-            if status.is_skipped:
+            if status.position.completed_total == status.total or status.count > status.total:
                 self._explain_skipped_loop()
             else:
                 status.position = replace(status.position, completed_total=None, has_unseen_exit=False)
@@ -185,7 +184,7 @@ class TrainingLoop:
         if can_resize():
             self._contents.reject_training_in_per_rank()  # The constructor hasn't seen the late entries.
         self.saving.save_after_exception()
-        self.checks.refuse_lowered_total()
+        self.checks.check_total(own_totals=self._run_link.record_total(status.total))
         self.saving.refuse_mistakes()
         self._check_seed()
 
@@ -205,7 +204,7 @@ class TrainingLoop:
         """Record rank 0's seed, or refuse it if the loop is skipped. With a total of 0, the program only loads."""
         status = self.status
         seed = self.peers.gather(read_seed())[0]
-        if not status.is_skipped:
+        if status.remaining:
             status.position = replace(status.position, seeds=with_seed(status.position.seeds, seed))
         elif seed.is_chosen and status.total > 0:
             refuse_other_seed(seed.value, saved=status.position.seeds, policy=self._contents.hyperparameters.policy)
@@ -214,7 +213,7 @@ class TrainingLoop:
         """Warn that the training is complete, or refuse if an exception may have ended the saved loop."""
         status = self.status
         larger_total = f"pass a larger total than {max(status.count, status.total)} to state.{status.kind}"
-        if status.position.has_unseen_exit and not is_restart():
+        if status.position.has_unseen_exit and is_new_run():
             self.messages.refuse_mistake(
                 "break",
                 f"the saved loop was left after {status.count} {status.kind}, and State couldn't see whether by a break"

@@ -15,7 +15,6 @@ from raylaunch.state._format import LoaderPosition
 from raylaunch.state._loop.status import EpochSection, LoopPhase, LoopStatus
 from raylaunch.state._messages import FRESH_START_ADVICE, announce_long_wait
 from raylaunch.state._peers import PeerGroup
-from raylaunch.state._run_link import is_first_generation
 
 if TYPE_CHECKING:
     from raylaunch.state._data.shards import ShardSource
@@ -53,7 +52,7 @@ class Loaders:
                 f" loader with id_column={source.order.id_column!r}. {FRESH_START_ADVICE}"
             )
         with announce_long_wait("call state.loader()", rank=self._peers.rank):
-            source.restore(saved_position, is_new_run=is_first_generation())
+            source.restore(saved_position)
             if len(set(self._peers.gather(source.batches_per_step))) > 1:
                 raise StateError("the ranks' loaders differ. Pass the same micro_batch_size on all ranks")
         self.sources.append(source)
@@ -128,6 +127,9 @@ class Loaders:
     def finish_epoch(self) -> None:
         self._status.require_open()
         self.sources[0].move_to_epoch(self._status.position.epoch + 1)
+        for source in self.sources[1:]:
+            if isinstance(source, BatchSource):
+                source.forget_changed_sampler()
         self.record_positions()
         self._iterated_sources.clear()
         self._status.position = replace(self._status.position, epoch_generators=None, epoch_entry_generators=None)

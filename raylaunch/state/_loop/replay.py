@@ -6,6 +6,8 @@ from dataclasses import replace
 from numbers import Number
 from typing import Any
 
+import torch
+
 from raylaunch.state._entries.contents import StateContents
 from raylaunch.state._entries.generators import (
     derive_seed,
@@ -57,11 +59,12 @@ class Replay:
     def restore_generators(self) -> None:
         if self._saved_generators is None:
             return
+        seed = torch.initial_seed()
         if self._is_resized:
             reseed_generators(derive_seed(self._saved_generators["torch"], self._status.position.step))
         else:
             set_generator_states(self._saved_generators)
-        record_restored_seed()
+        record_restored_seed(replaced=seed)
 
     def begin_prologue(self) -> None:
         """Record the generators of a new epoch. After a resume in the middle of an epoch, return to that record."""

@@ -57,9 +57,9 @@ class LoopStatus:
         return self.position.step if self.kind == "steps" else self.position.epoch
 
     @property
-    def is_skipped(self) -> bool:
-        """Whether the saved training is complete for this loop. Read this before the loop has begun."""
-        return self.position.completed_total == self.total or self.count > self.total
+    def remaining(self) -> int:
+        """The number of steps or epochs that the loop has yet to finish."""
+        return 0 if self.position.completed_total == self.total else max(0, self.total - self.count)
 
     @property
     def is_setting_up(self) -> bool:

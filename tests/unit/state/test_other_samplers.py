@@ -4,7 +4,14 @@ import contextlib
 
 import pytest
 import torch
-from torch.utils.data import BatchSampler, RandomSampler, Subset, SubsetRandomSampler, WeightedRandomSampler
+from torch.utils.data import (
+    BatchSampler,
+    RandomSampler,
+    SequentialSampler,
+    Subset,
+    SubsetRandomSampler,
+    WeightedRandomSampler,
+)
 
 import raylaunch
 from raylaunch import StateError
@@ -46,6 +53,8 @@ def train(path, *, data=range(8), epochs=2, pause_at=None, entries=None, above=N
         lambda number: {"sampler": WeightedRandomSampler([1, 1 + number] * 4, 4)},
         lambda number: {"sampler": RandomSampler(range(8), num_samples=4 + 2 * number)},
         lambda number: {"sampler": torch.arange(4) + number},
+        lambda number: {"sampler": [RandomSampler, SequentialSampler][number](range(8))},
+        lambda number: {"sampler": [Ordered, SubsetRandomSampler][number](range(4))},
         lambda number: {"batch_sampler": BatchSampler(Ordered(range(8)), 2 + number, drop_last=True)},
     ],
 )
@@ -80,6 +89,19 @@ def test_the_loop_may_change_the_weights_of_a_sampler(tmp_path, place, is_entry)
 
     batches = run(tmp_path, pause_at=1) + run(tmp_path, epochs=1) + run(tmp_path, pause_at=5) + run(tmp_path, epochs=3)
     assert batches == run(None, epochs=3)
+
+
+def test_the_loop_may_change_the_sampler_of_a_further_loader(tmp_path):
+    def run(epochs):
+        sampler = WeightedRandomSampler([1] * 8, 8)
+        with raylaunch.State({"weights": sampler.weights}, path=tmp_path) as state:
+            loaders = state.loader(range(4), 2), state.loader(range(8), 2, sampler=sampler)
+            for _ in state.epochs(epochs):
+                list(zip(*loaders, strict=False))
+                sampler.weights[0] += 1
+        return sampler.weights[0]
+
+    assert [run(1), run(2)] == [2, 3]
 
 
 def test_a_new_run_refuses_another_order_within_an_epoch(tmp_path, caplog):

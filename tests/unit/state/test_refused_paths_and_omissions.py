@@ -106,6 +106,18 @@ def test_an_object_with_nothing_to_save_causes_no_message(tmp_path, caplog, kind
     assert (state.step, said(caplog)) == (6, [])
 
 
+def test_the_loop_may_replace_a_scheduler_that_the_programs_dict_keeps_alive():
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    entries = {"model": model, "optimizer": optimizer, "scheduler": torch.optim.lr_scheduler.StepLR(optimizer, 1)}
+    with raylaunch.State(entries) as state:
+        for _ in state.steps(3):
+            state["scheduler"] = torch.optim.lr_scheduler.StepLR(optimizer, 1, gamma=0.5)
+            optimizer.step()
+            state["scheduler"].step()
+    assert optimizer.param_groups[0]["lr"] == 0.125
+
+
 def test_a_state_dict_may_reach_its_optimizer_through_a_variable(tmp_path):
     model = nn.Linear(1, 1)
     optimizer = torch.optim.Adam(model.parameters())

@@ -1,10 +1,16 @@
 """A user runs a program with State again, with the same path, or needs a path in order to do so."""
 
+import subprocess
+import sys
+
 import pytest
 import torch
 
 import raylaunch
+from raylaunch._internal.core.coordinator.run import Run
+from raylaunch.state import _run_link
 from raylaunch.state._loop import checks
+from tests.unit.state.observations import error_of
 
 
 def train(path, *, total=3, lr=0.1, **options):
@@ -29,12 +35,42 @@ def test_a_shorter_training_does_not_get_the_weights_of_a_longer_one(tmp_path, f
     assert train(tmp_path, total=2, ignore_warnings=["total"]) == train(tmp_path, total=0) == (0, 0)
 
 
-def test_a_restart_may_repeat_the_earlier_stages_of_a_training(cluster, tmp_path):
-    def stages():
-        return [train(tmp_path / "run", total=total) for total in (2, 3)]
+def test_a_new_run_may_repeat_the_stages_of_one_program_but_not_an_earlier_job(tmp_path, monkeypatch):
+    def job(*totals):
+        monkeypatch.setattr(_run_link, "_totals_by_path", {})  # Each job is a new process.
+        return [train(tmp_path, total=total)[1] for total in totals]
 
-    assert cluster.run("a", stages) == [[(2, 2), (1, 1)]]
-    assert cluster.run("a", stages) == [[(0, 0), (0, 0)]]
+    assert job(2, 3) == [2, 1]
+    assert job(2, 3) == [0, 0]
+    assert job(5) == [2]
+    with pytest.raises(raylaunch.StateError, match=r"5 steps.*steps\(3\)"):
+        job(3)
+
+
+def test_a_restart_refuses_an_experiment_that_no_earlier_generation_has_opened(cluster, tmp_path):
+    train(tmp_path / "run", total=3)
+    cluster.coordinated_run = Run()
+    assert cluster.run("a", lambda: "The set-up has failed.") == ["The set-up has failed."]
+    assert "steps(2)" in error_of(cluster.run("a", train, tmp_path / "run", total=2))
+
+
+def test_a_restart_continues_a_training_that_an_earlier_generation_has_accepted(cluster, tmp_path):
+    train(tmp_path / "run", total=3)
+    cluster.coordinated_run = Run()
+    assert cluster.run("a", train, tmp_path / "run", total=3) == [(0, 0)]
+    assert cluster.run("a", train, tmp_path / "run", total=2) == [(0, 0)]
+
+
+@pytest.mark.nightly
+def test_a_restart_by_torchrun_does_not_overcome_a_refusal(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(f"import raylaunch\nlist(raylaunch.State({{}}, path={str(tmp_path / 'run')!r}).steps(2))")
+    list(raylaunch.State({}, path=tmp_path / "run").steps(3))
+    options = ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--rdzv-id=job", "--local-addr=127.0.0.1"]
+    command = [sys.executable, "-m", "torch.distributed.run", *options, "--max-restarts=1", str(script)]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 1
+    assert result.stderr.count("is beyond state.steps(2)") == 2
 
 
 def test_a_part_of_an_epoch_counts_as_progress_beyond_a_total(tmp_path):

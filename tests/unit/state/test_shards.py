@@ -80,8 +80,8 @@ def test_an_epoch_has_no_more_steps_than_the_guide_says(world_size, drop_last):
 def test_a_new_run_refuses_another_global_batch_size():
     saved = new_source(ListShard(range(30)), global_batch_size=10).position
     with pytest.raises(StateError, match="global_batch_size is 15, but was 10"):
-        new_source(ListShard(range(30)), global_batch_size=15).restore(saved, is_new_run=True)
-    new_source(ListShard(range(30)), global_batch_size=15, ignored=["data"]).restore(saved, is_new_run=True)
+        new_source(ListShard(range(30)), global_batch_size=15).restore(saved)
+    new_source(ListShard(range(30)), global_batch_size=15, ignored=["data"]).restore(saved)
 
 
 def test_a_resume_after_the_last_batch_adds_no_step_for_the_dropped_rows():
@@ -95,7 +95,7 @@ def test_a_resume_after_the_last_batch_adds_no_step_for_the_dropped_rows():
     position.trained_rows.ids = BitMap64(range(246)).serialize()
 
     resumed_source = new_source(ListShard(range(248)), global_batch_size=12)
-    resumed_source.restore(position, is_new_run=False)
+    resumed_source.restore(position)
     assert [resumed_source.take_batch() for _ in resumed_source.batch_indices(0)] == []
     assert len([resumed_source.take_batch() for _ in resumed_source.batch_indices(1)]) == 21
 
@@ -108,7 +108,7 @@ def test_a_resume_with_another_accumulation_continues_the_steps_and_the_rows(is_
     source.store_ids()
 
     resumed_source = new_source(ListShard(range(60)), global_batch_size=12, batches_per_step=3)
-    resumed_source.restore(position, is_new_run=False)
+    resumed_source.restore(position)
     if is_endless:
         batches += [resumed_source.take_endless_batch() for _ in range(9)]
     else:
@@ -156,7 +156,7 @@ def test_a_resume_loses_no_row_if_the_short_batch_overtakes_others(saved_step):
     source.store_ids()
 
     resumed_source = new_source(OvertakingShard(range(53)))
-    resumed_source.restore(position, is_new_run=False)
+    resumed_source.restore(position)
     batches += [resumed_source.take_batch() for _ in resumed_source.batch_indices(0)]
     assert sorted(torch.cat([batch["id"] for batch in batches]).tolist()) == list(range(53))
 
@@ -170,7 +170,7 @@ def resume_with(ids, **options):
     source.store_ids()
 
     resumed_source = new_source(ListShard(ids), **options)
-    resumed_source.restore(position, is_new_run=False)
+    resumed_source.restore(position)
     return resumed_source
 
 
