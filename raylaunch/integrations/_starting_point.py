@@ -9,8 +9,7 @@ from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._calls import follows_other_call
 from raylaunch.integrations._common import refuse_mistake, warn_once
 from raylaunch.state import SavedState
-from raylaunch.state._data.arguments import SAMPLER_KEY
-from raylaunch.state._data.samples import advice_for, find_other_part
+from raylaunch.state._data.samples import ARGUMENT_PREFIX, advice_for, find_other_part
 from raylaunch.state._run_link import is_new_run, is_restart
 
 
@@ -76,7 +75,7 @@ def check_same_data(
             run is new, and `accepts_change` is false.
     """
     if not is_new_run():  # The program may have restored a change of its sampler that no save has noticed.
-        digest = {key: value for key, value in digest.items() if key != SAMPLER_KEY}
+        digest = {key: value for key, value in digest.items() if not key.startswith(ARGUMENT_PREFIX)}
     part = find_other_part(digest, saved=saved_digest, name=name)
     if part is None:
         return

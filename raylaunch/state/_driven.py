@@ -54,6 +54,7 @@ class DrivenState(State):
     """
 
     _has_optional_checkpoints = True
+    _peeks_at_own_path = True
 
     def __init__(
         self,

@@ -18,11 +18,12 @@ from raylaunch._client import Client, StateAction
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import NotFiniteError, StateError
 from raylaunch.state._checkpoints.urls import absolute_path, without_password
+from raylaunch.state._peers import PeerGroup
 
 #: The paths that this process has opened.
 _opened_paths: set[str] = set()
-#: Whether the training run that this process has opened last comes from an earlier run. See `is_new_run`.
-_is_training_inherited = False
+#: The result of `is_new_run` on which the ranks have agreed when they last opened a training run.
+_agreed_new_run: bool | None = None
 #: The totals of this process's loops, by path.
 _totals_by_path: dict[str, set[int]] = {}
 
@@ -106,13 +107,15 @@ def is_new_run() -> bool:
     That holds for a restart too, if the earlier generations have failed before they could compare the program with
     that training run. torchrun even restarts a program that State has refused.
     """
-    return _is_training_inherited or not is_restart()
+    return not is_restart() if _agreed_new_run is None else _agreed_new_run
 
 
-def record_origin(*, earlier_run_path: str | None) -> None:
-    """Record the path of the training run that is being opened, if an earlier run has saved it, or else None."""
-    global _is_training_inherited  # noqa: PLW0603 - like the generation, this is a fact about the process
-    _is_training_inherited = earlier_run_path is not None and earlier_run_path not in Client().earlier_paths
+def agree_on_new_run(peers: PeerGroup, *, earlier_run_path: str | None) -> None:
+    """Determine `is_new_run` for a training run, whose path is given if an earlier run has saved it."""
+    global _agreed_new_run  # noqa: PLW0603 - like the generation, this is a fact about the process
+    is_inherited = earlier_run_path is not None and earlier_run_path not in Client().earlier_paths
+    # Each of torchrun's agents counts only its own restarts.
+    _agreed_new_run = not peers.is_true_on_any_rank(is_restart()) or is_inherited
 
 
 def announce_early_stop() -> None:

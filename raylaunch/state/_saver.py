@@ -63,7 +63,7 @@ from raylaunch.state._messages import FRESH_START_ADVICE, Messages
 from raylaunch.state._pacing import generation_age, pause_after_mirror, snapshot_interval
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._retention import Kind
-from raylaunch.state._run_link import raise_not_finite
+from raylaunch.state._run_link import agree_on_new_run, raise_not_finite
 from raylaunch.state._schedule import Poll, Schedule
 from raylaunch.state._snapshots.forks import allocate_uninherited
 from raylaunch.state._snapshots.gpus import wait_for_gpus
@@ -199,6 +199,7 @@ class Saver:
             StateError: No checkpoint can be loaded, or the saved state doesn't fit the program.
         """
         sources = find_sources(self._snapshot_store, self._checkpoint_store, first_step=first_step)
+        agree_on_new_run(self._peers, earlier_run_path=sources.earlier_run_path)
         source = None
         structure = None
         problem = None

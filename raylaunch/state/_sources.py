@@ -17,7 +17,7 @@ from raylaunch.state._candidates import CheckpointId, SnapshotId, candidates
 from raylaunch.state._checkpoints.checksums import UnreadableError
 from raylaunch.state._format import Leaf, Structure
 from raylaunch.state._peers import PeerGroup
-from raylaunch.state._run_link import record_origin
+from raylaunch.state._run_link import agree_on_new_run
 from raylaunch.state._snapshots.memory import SnapshotStore
 
 if TYPE_CHECKING:
@@ -64,6 +64,8 @@ class ResumeSources:
     newest_snapshot_step: int
     #: The error that prevented listing the checkpoints, or None.
     outage: CheckpointError | None
+    #: The path of the checkpoints, if the newest progress comes from an earlier run.
+    earlier_run_path: str | None
 
 
 def find_sources(
@@ -92,13 +94,13 @@ def find_sources(
     earlier_run_path = None
     if checkpoint_store is not None and checkpoints and not labels:
         earlier_run_path = None if checkpoint_store.is_from_this_run(max(checkpoints)) else checkpoint_store.path
-    record_origin(earlier_run_path=earlier_run_path)
 
     return ResumeSources(
         candidates=[candidate for candidate in candidates(labels, checkpoints) if candidate.step >= first_step],
         checkpoints=[checkpoint for checkpoint in checkpoints if checkpoint.step >= first_step],
         newest_snapshot_step=newest_snapshot_step,
         outage=outage,
+        earlier_run_path=earlier_run_path,
     )
 
 
@@ -132,10 +134,16 @@ def read_on_all_ranks(read: Callable[[], T], candidate: SnapshotId | CheckpointI
 
 
 def peek(
-    snapshot_store: SnapshotStore | None, checkpoint_store: CheckpointStore | None, peers: PeerGroup
+    snapshot_store: SnapshotStore | None,
+    checkpoint_store: CheckpointStore | None,
+    peers: PeerGroup,
+    *,
+    will_train: bool,
 ) -> SavedState | None:
     """Implement `State.peek`. All ranks must call this function."""
     sources = find_sources(snapshot_store, checkpoint_store)
+    if will_train:
+        agree_on_new_run(peers, earlier_run_path=sources.earlier_run_path)
     for candidate in sources.candidates:
         try:
             return read_on_all_ranks(

@@ -137,6 +137,8 @@ class State:
     _count = 0
     #: Whether a checkpoint that can't be written always causes only a warning.
     _has_optional_checkpoints = False
+    #: Whether `peek` opens the next training run. A program may also peek at another path, such as a teacher's.
+    _peeks_at_own_path = False
 
     def __init__(
         self,
@@ -285,7 +287,7 @@ class State:
         )
         checkpoint_store = cls._open_checkpoint_store(path, context, messages, keep=1, peers=peers)
 
-        saved = peek(snapshot_store, checkpoint_store, peers)
+        saved = peek(snapshot_store, checkpoint_store, peers, will_train=cls._peeks_at_own_path)
         peers.close()
         return saved
 

@@ -196,6 +196,23 @@ def test_a_batch_size_that_is_rounded_from_a_total_survives_a_resize(cluster, tm
     assert outcome["weights"] == pytest.approx(expected["weights"], abs=1e-5)
 
 
+def test_a_new_run_accepts_a_loader_that_follows_the_world_size(cluster, tmp_path):
+    def run(epochs):
+        from torch.utils.data import DataLoader
+
+        from tests.frameworks.programs import lightning_trainings
+
+        size = raylaunch.get_context().world_size
+        loader = DataLoader(lightning_trainings.Samples(16), batch_size=8 // size, drop_last=size > 1)
+        lightning_trainings.Model.train_dataloader = lambda _: loader
+        return train("Model", tmp_path / "run", max_epochs=epochs)["steps"]
+
+    for ranks, epochs in (("aa", 1), ("a", 2), ("a", 2)):
+        cluster.generation = 0  # The next call is a new run.
+        (cluster.folder / "store-1").unlink(missing_ok=True)
+        assert cluster.run(ranks, run, epochs)[0] == (2 * epochs, epochs)
+
+
 def test_a_size_that_does_not_divide_a_step_is_announced_and_refused(cluster, tmp_path):
     cluster.elastic = True
     cluster.run("a", train, "Model", tmp_path, leaves_at=0)

@@ -137,7 +137,7 @@ def fit(path, *, limit=1.0, epochs=1, policy="error", callbacks=(), **loader):
     [
         ({"sampler": SubsetRandomSampler(range(8))}, {"sampler": SubsetRandomSampler(range(8, 16))}, "sampler"),
         ({}, {"sampler": SubsetRandomSampler(range(8))}, "sampler"),
-        ({}, {"shuffle": True}, "sampler"),
+        ({}, {"shuffle": True}, "order"),
         ({}, {"drop_last": True}, "drop_last"),
         ({}, {"batch_size": 2}, "batch size was 4"),
         ({"limit": 1}, {}, "limit_train_batches was 1"),
@@ -268,7 +268,7 @@ def test_an_uninitialized_cache_is_accepted_but_other_samples_are_refused(tmp_pa
         assert new_run(value=1.0, garbage=-2.0, seed=2, policy="saved") == 4
         with pytest.raises(StateError, match=r'4 steps.*limit is 3.*ignore_warnings=\["total"\]'):
             new_run(value=1.0, garbage=-2.0, seed=1, max_steps=3)
-        with pytest.raises(StateError, match="drop_last differs"):
+        with pytest.raises(StateError, match="drop_last at a world size of 1 differs"):
             new_run(value=1.0, garbage=-2.0, seed=1, drop_last=True)
         assert new_run(value=1.0, garbage=-2.0) == 4  # This seed has begun the training.
         assert new_run(value=1.0, garbage=-2.0, seed=2, max_steps=5) == 5

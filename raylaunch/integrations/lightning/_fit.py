@@ -603,7 +603,7 @@ class FitHandler:
                 progress,
                 seed=self._seed,
                 counts=self._size_adapter.counts,
-                batch_size=None if batch_sampler is None else batch_sampler.batch_size,
+                batch_size=None if batch_sampler is None else batch_sampler.order.batch_size,
                 path=self._path,
                 options=self._state_options,
             )

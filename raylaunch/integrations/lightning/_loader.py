@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from torch.utils.data import SubsetRandomSampler, WeightedRandomSampler
+
 from raylaunch.integrations.lightning import _data
 from raylaunch.integrations.lightning._resizing import WorldSizeAdapter
 from raylaunch.state._data.arguments import argument_parts, without_changed_sampler
@@ -58,8 +60,7 @@ class LoaderTracker:
             # The data of a reloaded loader may depend on the model or on random numbers.
             self.data_digest = data_digest(loader.dataset, reads_contents=not trainer.reload_dataloaders_every_n_epochs)
             if not trainer.reload_dataloaders_every_n_epochs:
-                batches = loader.batch_sampler
-                self.data_digest |= argument_parts(sampler=_selector(batches), drop_last=batches.drop_last)
+                self.data_digest |= _loader_parts(loader.batch_sampler, world_size=size_adapter.world_size)
             self.batch_sampler = _data.ResumableBatchSampler(
                 loader,
                 trainer=trainer,
@@ -83,7 +84,14 @@ class LoaderTracker:
         return self._fallback_reason
 
 
+def _loader_parts(batch_sampler: Any, *, world_size: int) -> dict[str, str]:
+    """Return the parts of the data's digest that describe the loader."""
+    parts = argument_parts(sampler=_selector(batch_sampler))
+    order = None if _selector(batch_sampler) is not None else batch_sampler.sampler
+    return parts | argument_parts(order=order, drop_last=batch_sampler.drop_last, world_size=world_size)
+
+
 def _selector(batch_sampler: Any) -> Any:
-    """Return the sampler that selects the samples of all ranks."""
+    """Return the sampler if it applies at any world size. With several ranks, Lightning replaces the other kinds."""
     sampler = _data.base_sampler(batch_sampler.sampler)
-    return batch_sampler.sampler if sampler is None else sampler
+    return sampler if isinstance(sampler, SubsetRandomSampler | WeightedRandomSampler) else None

@@ -197,7 +197,8 @@ def refuse_other_seeds(saved: Collection[Seeds], args: Any, *, policy: str) -> N
 def loader_parts(args: Any) -> dict[str, str]:
     """Return the parts of the data's digest that describe the loader. Each release has some of these arguments."""
     names = ("dataloader_drop_last", "train_sampling_strategy", "group_by_length")
-    return argument_parts(**{name: getattr(args, name) for name in names if hasattr(args, name)})
+    arguments = {name: getattr(args, name) for name in names if hasattr(args, name)}
+    return argument_parts(world_size=args.world_size, **arguments)
 
 
 def refuse_moving_reference(trainer: Any, *, ignored: Collection[str]) -> None:

@@ -58,9 +58,8 @@ class StepChecks:
         """
         status = self._status
         position = status.position
-        begun_count = status.count + (status.kind == "epochs" and position.samples > 0)
         is_stage = status.total in position.stage_totals and status.total == max(own_totals)
-        if 0 < status.total < begun_count and is_new_run() and not (self._is_new_training or is_stage):
+        if status.total > 0 and status.is_beyond_total and is_new_run() and not (self._is_new_training or is_stage):
             self._messages.refuse_mistake(
                 "total",
                 f"the saved training run, with {position.step} steps, is beyond state.{status.kind}({status.total})."

@@ -201,12 +201,12 @@ class TrainingLoop:
         self._meter.begin(status.position.step, status.planned_steps, has_storage=self._saver.has_storage)
 
     def _check_seed(self) -> None:
-        """Record rank 0's seed, or refuse it if the loop is skipped. With a total of 0, the program only loads."""
+        """Record rank 0's seed, or refuse it if the saved training run is complete."""
         status = self.status
         seed = self.peers.gather(read_seed())[0]
         if status.remaining:
             status.position = replace(status.position, seeds=with_seed(status.position.seeds, seed))
-        elif seed.is_chosen and status.total > 0:
+        elif seed.is_chosen and not status.is_beyond_total:  # A lower total only loads, or is an earlier stage.
             refuse_other_seed(seed.value, saved=status.position.seeds, policy=self._contents.hyperparameters.policy)
 
     def _explain_skipped_loop(self) -> None:

@@ -57,6 +57,11 @@ class LoopStatus:
         return self.position.step if self.kind == "steps" else self.position.epoch
 
     @property
+    def is_beyond_total(self) -> bool:
+        """Whether the training has finished more steps, or has begun more epochs, than `total`."""
+        return self.count + (self.kind == "epochs" and self.position.samples > 0) > self.total
+
+    @property
     def remaining(self) -> int:
         """The number of steps or epochs that the loop has yet to finish."""
         return 0 if self.position.completed_total == self.total else max(0, self.total - self.count)

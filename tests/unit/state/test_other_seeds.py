@@ -53,6 +53,14 @@ def test_a_program_that_draws_its_seed_continues_and_extends_its_training(tmp_pa
     assert train(tmp_path, 3, total=5) == train(tmp_path, 2, total=5) == train(None, 1, total=5)
 
 
+def test_a_program_with_stages_may_draw_its_seed(tmp_path, monkeypatch):
+    train(tmp_path, 1, total=2)
+    train(tmp_path, total=5, pause_at=2)
+    monkeypatch.setattr("raylaunch.state._run_link._totals_by_path", {})
+    train(tmp_path, 2, total=2)
+    assert train(tmp_path, total=5) == train(None, 1, total=5)
+
+
 def test_a_skipped_phase_does_not_hide_the_seed_of_the_next_phase(tmp_path):
     train(tmp_path / "first", 1)
     train(tmp_path / "second", 2)

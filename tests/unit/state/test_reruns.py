@@ -61,6 +61,19 @@ def test_a_restart_continues_a_training_that_an_earlier_generation_has_accepted(
     assert cluster.run("a", train, tmp_path / "run", total=2) == [(0, 0)]
 
 
+def test_a_restart_stays_one_for_a_new_agent_and_after_a_peek_at_another_path(cluster, tmp_path):
+    def run(length):
+        _run_link.is_restart = lambda: length > 4 and torch.distributed.get_rank() == 0  # As under torchrun.
+        with raylaunch.State({}, path=tmp_path / "run") as state:
+            raylaunch.State.peek(tmp_path / "teacher")
+            batches = state.loader(range(length), 2).endless()
+            return len([next(batches) for _ in state.steps(length)])
+
+    train(tmp_path / "teacher")
+    assert cluster.run("ab", run, 4) == [4, 4]
+    assert cluster.run("ab", run, 6) == [2, 2]
+
+
 @pytest.mark.nightly
 def test_a_restart_by_torchrun_does_not_overcome_a_refusal(tmp_path):
     script = tmp_path / "train.py"
