@@ -22,8 +22,8 @@ from raylaunch.state._peers import PeerGroup
 
 #: The paths that this process has opened.
 _opened_paths: set[str] = set()
-#: The result of `is_new_run` on which the ranks have agreed when they last opened a training run.
-_agreed_new_run: bool | None = None
+#: The result of `is_new_run` for the training run that was opened last, if it doesn't follow from `is_restart`.
+_new_run_override: bool | None = None
 #: The totals of this process's loops, by path.
 _totals_by_path: dict[str, set[int]] = {}
 
@@ -107,15 +107,16 @@ def is_new_run() -> bool:
     That holds for a restart too, if the earlier generations have failed before they could compare the program with
     that training run. torchrun even restarts a program that State has refused.
     """
-    return not is_restart() if _agreed_new_run is None else _agreed_new_run
+    return not is_restart() if _new_run_override is None else _new_run_override
 
 
 def agree_on_new_run(peers: PeerGroup, *, earlier_run_path: str | None) -> None:
     """Determine `is_new_run` for a training run, whose path is given if an earlier run has saved it."""
-    global _agreed_new_run  # noqa: PLW0603 - like the generation, this is a fact about the process
+    global _new_run_override  # noqa: PLW0603 - like the generation, this is a fact about the process
     is_inherited = earlier_run_path is not None and earlier_run_path not in Client().earlier_paths
     # Each of torchrun's agents counts only its own restarts.
-    _agreed_new_run = not peers.is_true_on_any_rank(is_restart()) or is_inherited
+    is_new = not peers.is_true_on_any_rank(is_restart()) or is_inherited
+    _new_run_override = is_new if is_new == is_restart() else None
 
 
 def announce_early_stop() -> None:
