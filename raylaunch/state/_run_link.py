@@ -102,7 +102,7 @@ def is_restart() -> bool:
 
 
 def is_new_run() -> bool:
-    """Return whether the program may differ from the one that has saved the training run that was opened last.
+    """Return whether this run has yet to compare its program with the most recently opened training run.
 
     That holds for a restart too, if the earlier generations have failed before they could compare the program with
     that training run. torchrun even restarts a program that State has refused.
