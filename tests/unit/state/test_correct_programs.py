@@ -1,0 +1,62 @@
+"""No correct program is refused after its first start, and none differs from its undisturbed run."""
+
+from __future__ import annotations
+
+import contextlib
+
+import pytest
+import torch
+
+import raylaunch
+from tests.helpers.five_ways import Harness, Program, Way, cases
+from tests.unit.state.correct_programs import MODULES, PROGRAMS
+
+QUICK = ["vocabulary_and_padded_tokens", "data_set_from_a_restored_number"]
+#: The programs and ways that still go wrong. Delete a row when its fault is fixed.
+FAILURES = [
+    ("arguments_with_an_output_directory", [Way.AGAIN], "a job's id in the data set's options counts as other data"),
+    (
+        "vocabulary_and_padded_tokens",
+        [Way.REQUEUED, Way.RESIZED, Way.AGAIN],
+        "a list in the order of a set counts as other data, although the samples are the same",
+    ),
+    ("unseeded_rate_finder", [Way.REQUEUED, Way.RESIZED], "a requeued job is refused for the rate that it has found"),
+    ("batch_size_for_each_rank", [Way.RESIZED], "a global batch that follows the world size is refused"),
+    ("leaves_a_step_at_a_nan_loss", list(Way), "a late step that is given up without an update ends the run"),
+    ("stages_with_a_drawn_seed", [Way.REQUEUED, Way.RESIZED], "the finished first stage is refused for its seed"),
+]
+
+
+@pytest.fixture(scope="module")
+def harness(tmp_path_factory):
+    with contextlib.closing(Harness(tmp_path_factory.mktemp("programs"), MODULES)) as harness:
+        yield harness
+
+
+@pytest.mark.parametrize(("program", "way"), cases(PROGRAMS, quick=QUICK, failures=FAILURES))
+def test_a_correct_program_gets_the_weights_of_its_undisturbed_run(harness, program, way):
+    verdict = harness.judge(program, way)
+    assert verdict.is_right, verdict.text
+
+
+def forgets_a_variable(job):
+    torch.manual_seed(0)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    scale = 1.0
+    entries = {"model": model, "optimizer": optimizer}
+    with raylaunch.State(entries, path=job.checkpoints, overhead=job.overhead) as state:
+        for _ in state.steps(12):
+            scale *= 0.9
+            model(torch.tensor([scale])).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    return model.state_dict()
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("way", [Way.RESTARTED, Way.REQUEUED, Way.RESIZED])
+def test_the_harness_notices_a_wrong_resume(harness, way):
+    verdict = harness.judge(Program(__name__, "forgets_a_variable"), way)
+    assert not verdict.is_right
+    assert verdict.text.startswith("differs: by")
