@@ -258,7 +258,8 @@ def _report(args: argparse.Namespace) -> int:
         history = History(*paths)
         path = history.run.path
         for skipped in sorted(set(paths) - {submission.path for submission in history.submissions}):
-            _print_stderr(f"raylaunch report: {skipped} is skipped, because it has no events")
+            reason = history.unreadable.get(skipped, f"{skipped} has no events")
+            _print_stderr(f"raylaunch report: a submission is skipped: {reason}")
         output = args.output or _default_report_name(history.header.run)
         if os.path.exists(output) and any(os.path.samefile(output, journal_path) for journal_path in paths):
             raise ConfigError(f"{output} is the run's journal. Choose another file with --output")

@@ -17,6 +17,7 @@ from typing import Any
 
 from raylaunch._internal.core.driver.console_logging import recent_output
 from raylaunch._internal.core.system import shared_folders
+from raylaunch._internal.core.system.background import call_within
 from raylaunch._internal.failures.endings import EndKind, Failure
 from raylaunch._internal.failures.errors import (
     ConfigError,
@@ -36,6 +37,8 @@ PAUSED_EXIT_CODE = 75
 MAX_TRACEBACK_LINES = 40
 #: The maximum number of failures that the table lists besides the root cause. A large run can have thousands.
 MAX_OTHER_FAILURES = 16
+#: How long the launcher waits for the error file of a rank, in seconds. The log directory may hang.
+LOG_TIMEOUT = 2.0
 
 logger = logging.getLogger("raylaunch")
 
@@ -222,7 +225,7 @@ def error_data(error: RunFailedError, failure: Failure) -> dict[str, Any]:
     path = rank_log_path(error, failure, ERROR_FILE_NAME)
     if path is not None:
         with contextlib.suppress(OSError, ValueError):
-            data = json.loads(shared_folders.read_bytes(path))
+            data = json.loads(call_within(LOG_TIMEOUT, shared_folders.read_bytes, path))
             if isinstance(data, dict) and "message" in data:
                 return data
 

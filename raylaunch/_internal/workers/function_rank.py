@@ -47,7 +47,6 @@ from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.worker_calls import (
     RankSettings,
     describe_exit_timeout,
-    unhealthy_node_ending,
     unsendable_result_ending,
 )
 from raylaunch._internal.core.rank import (
@@ -71,7 +70,7 @@ from raylaunch._internal.core.rank.process_group import DeviceError, JoinSetupEr
 from raylaunch._internal.core.rank.progress import after_each_step
 from raylaunch._internal.core.rank.torch_settings import apply_settings
 from raylaunch._internal.core.rank.worker_process import WorkerProcess, print_to_log
-from raylaunch._internal.core.system.paths import describe_log_error, enter_if_possible
+from raylaunch._internal.core.system.paths import enter_if_possible
 from raylaunch._internal.core.system.timer import calling_if_slow
 from raylaunch._internal.core.system.user_forks import restore_in_forks
 from raylaunch._internal.failures.causes import Cause
@@ -195,11 +194,8 @@ class FunctionRank(WorkerProcess):
             The reply for the agent, which is None on success and an `Ending` on failure.
         """
         config = self._config
-        try:
-            files = self._set_up(rank)
-            self._redirect(files.stdout, files.stderr)
-        except OSError as error:
-            return unhealthy_node_ending(config.host, describe_log_error(config.log_dir, error))
+        self._set_up(rank)
+        self._redirect(rank.files.stdout, rank.files.stderr)
         self._exit_record.record_stderr()
         rank_setup.relay_output(config.directory)
         rank_setup.bind_to_cpus(rank.cpus)

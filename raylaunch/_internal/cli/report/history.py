@@ -82,7 +82,7 @@ class Exclusion:
 
 
 class History:
-    """The history in some journals, oldest first. An unreadable journal raises OSError or ValueError."""
+    """The history in some journals, oldest first. If none can be read, OSError or ValueError is raised."""
 
     def __init__(self, *paths: str) -> None:
         self.submissions: list[Submission] = []
@@ -97,26 +97,35 @@ class History:
         self.metrics = Summary()
         #: The error message if a metrics file can't be read.
         self.metrics_error = ""
+        #: The errors of the journals that have been left out, by their paths.
+        self.unreadable: dict[str, OSError | ValueError] = {}
 
         for path in paths:
-            header = record.read_header(path)
-            if header is None:
-                continue
             try:
-                stated = list(old_formats.convert(path) if header.format is None else record.read_facts(path))
-            except (AttributeError, KeyError, TypeError, ValueError) as error:
-                raise ValueError(f"{path}: the journal is damaged: {error!r}") from error
-            if stated:
-                reader = _SubmissionReader(self, Submission(path, header, began=header.time, ended=0.0))
-                reader.read(stated, prefix=f"submission {len(self.submissions) + 1}, " if len(paths) > 1 else "")
+                self._read(path, prefix=f"submission {len(self.submissions) + 1}, " if len(paths) > 1 else "")
+            except (OSError, ValueError) as error:
+                self.unreadable[path] = error
         if not self.submissions:
-            raise ValueError(f"{paths[-1]}: the journal is empty, or no run was requested")
+            empty = ValueError(f"{paths[-1]}: the journal is empty, or no run was requested")
+            raise next(reversed(self.unreadable.values()), empty)
 
         #: The latest submission.
         self.run = self.submissions[-1]
         self.header = self.run.header
         self.began = self.submissions[0].began
         self.ended = max(submission.ended for submission in self.submissions)
+
+    def _read(self, path: str, *, prefix: str) -> None:
+        """Add the submission of a journal, unless the journal is empty. Raises OSError or ValueError."""
+        header = record.read_header(path)
+        if header is None:
+            return
+        try:
+            if stated := list(old_formats.convert(path) if header.format is None else record.read_facts(path)):
+                reader = _SubmissionReader(self, Submission(path, header, began=header.time, ended=0.0))
+                reader.read(stated, prefix=prefix)
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
+            raise ValueError(f"{path}: the journal is damaged: {error!r}") from error
 
     @property
     def spent(self) -> dict[Stage, float]:

@@ -65,6 +65,7 @@ from raylaunch._internal.core.protocol.rank_command import Entry, Logs, RankComm
 from raylaunch._internal.core.rank import seeds, spawn_settings, torch_settings
 from raylaunch._internal.core.rank.log_settings import current_log_settings
 from raylaunch._internal.core.system import run_folders, shared_folders
+from raylaunch._internal.core.system.background import call_within
 from raylaunch._internal.core.system.env import JOB_DIRECTORY, JOB_SAVE_SECONDS
 from raylaunch._internal.core.system.inheritance import DriverEnvironment, is_upload
 from raylaunch._internal.core.system.masking import find_secrets, without_values
@@ -92,6 +93,8 @@ logger = logging.getLogger("raylaunch")
 
 #: How long the coordinator may be silent during a stop, in addition to `StopLimits.exit_seconds`, in seconds.
 STOP_SLACK_SECONDS = SAVE_REMINDER_INTERVAL + 5.0
+#: How long the start of a run waits for the log directory, in seconds. An automounter may need some of this time.
+LOG_DIR_TIMEOUT = 30.0
 #: How long the driver waits for a run to finish after a second interrupt, in seconds.
 KILL_TIMEOUT = 5.0
 #: How long the console may take to show the remaining output, in seconds. After this time, the driver tells the user
@@ -189,7 +192,12 @@ def execute_run(
         for configure in driver_functions(config, "configure"):
             config = configure(config, options)
 
-        prepare_log_directory(ray_session_directory(), config.log_folder, team_group)
+        try:
+            call_within(LOG_DIR_TIMEOUT, prepare_log_directory, ray_session_directory(), config.log_folder, team_group)
+        except TimeoutError as error:
+            logger.warning("%s can't be used: %s. The run uses Ray's log directory", config.log_folder, error.strerror)
+            config = replace(config, log_dir="")
+            prepare_log_directory(ray_session_directory(), config.log_folder)
         secrets = find_secrets(environment.variables, config.env, runtime_env_variables(config))
         journal = Journal(config.log_folder, spec.run_id, config.command.target, secrets=secrets)
         _log_connection(spec, journal.path)

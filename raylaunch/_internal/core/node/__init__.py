@@ -21,6 +21,7 @@ The other modules can be read in any order:
 
 - `driver_link.py` communicates with the driver, and `rank_requests.py` answers requests from the workers.
 - `steps.py` reads the ranks' training progress, and `rank_output.py` reads their stdout and stderr.
+- `log_files.py` creates the files for that output, even if the log directory fails.
 - `gpu_probe.py` finds the GPUs of a bundle, and `numa.py` finds the CPUs that are close to a GPU.
 - `ray_errors.py` interprets Ray's exceptions.
 - `reaper.py` cleans up if the agent itself dies. `helper_process.py` starts the reaper's process.

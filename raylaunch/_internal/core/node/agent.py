@@ -63,6 +63,7 @@ from raylaunch._internal.core.node.deaths import DeathMonitor
 from raylaunch._internal.core.node.driver_link import DriverLink, OutputReader
 from raylaunch._internal.core.node.gpu_probe import DeviceProbes
 from raylaunch._internal.core.node.hooks import AgentHooks, AgentServices, JoinedRank
+from raylaunch._internal.core.node.log_files import create_log_files
 from raylaunch._internal.core.node.processes import ProcessHandle, exits_within, wait_for_relays
 from raylaunch._internal.core.node.rank_output import Output, sources
 from raylaunch._internal.core.node.rank_requests import HeartbeatForwarder, RequestServer
@@ -121,7 +122,7 @@ from raylaunch._internal.core.system.paths import (
     make_agent_directory,
 )
 from raylaunch._internal.core.system.procfs import ancestors, initial_environ, own_process, start_time, status_fields
-from raylaunch._internal.core.system.run_folders import link_latest, rank_folder, remove_old_logs
+from raylaunch._internal.core.system.run_folders import link_latest, remove_old_logs
 from raylaunch._internal.core.system.versions import versions
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.endings import Ending, EndKind
@@ -550,7 +551,8 @@ class NodeAgent:
                 self._background.start(self._run_rank(worker_id, self._workers[worker_id], assignment, batch.shards))
 
         for update_logs in (link_latest, remove_old_logs):
-            self._background.start(asyncio.to_thread(update_logs, self._config.log_folder, generation))
+            # In a hanging log directory, these calls would use up the pool of threads that also kills the ranks.
+            threading.Thread(target=update_logs, args=(self._config.log_folder, generation), daemon=True).start()
 
     async def _run_rank(self, worker_id: int, worker: NodeWorker, assignment: Assignment, shards: Any) -> None:
         """Promote one worker, wait until its function or script has finished, and report the outcome."""
@@ -561,6 +563,7 @@ class NodeAgent:
                 # A script's `join` terminates the earlier ranks, whose evidence a plugin may still be saving.
                 await self._pending_kills.finish(seconds=None)
             await self._wait_for_gpu_release(assignment.predecessors, worker.rank_label)
+            worker.files = await create_log_files(self._config, assignment, emit=self._emit)
             worker.end_spare_phase()
             await worker.join(assignment, function=self._function, shards=shards)
             self._emit(WorkerJoined(worker=worker_id, generation=generation))
@@ -756,7 +759,7 @@ class NodeAgent:
             number=worker_id,
             worker=worker,
             assignment=assignment,
-            folder=rank_folder(self._config.log_folder, assignment.generation, assignment.rank),
+            folder=worker.files.folder,
             exit_record=self._deaths.exit_record(worker_id),
         )
         self._follow_output(rank)

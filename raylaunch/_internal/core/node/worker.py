@@ -30,7 +30,7 @@ from raylaunch._internal.core.protocol.commands import Assignment, Process, Star
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.worker_calls import RankSettings
 from raylaunch._internal.core.system.background import restart_after_errors
-from raylaunch._internal.core.system.paths import working_directory
+from raylaunch._internal.core.system.paths import NO_RANK_FILES, working_directory
 from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.failures.signals import SIGTERM
 
@@ -80,6 +80,8 @@ class NodeWorker(abc.ABC):
         self.port = 0
         #: Names the rank in messages, such as "rank 3 on host-a". The agent sets this attribute at the promotion.
         self.rank_label = ""
+        #: The rank's log files. The agent sets this attribute at the promotion.
+        self.files = NO_RANK_FILES
         self._has_returned = False
         self._closed = False
         self._is_spare = True
@@ -204,6 +206,7 @@ class NodeWorker(abc.ABC):
         cpus, note = choose_cpu_binding(self._config.spec.numa_binding, assignment, use_gpu=self._config.use_gpu)
         return RankSettings(
             assignment=assignment,
+            files=self.files,
             cpus=cpus,
             note=note,
             ray_cwd=working_directory(),

@@ -6,6 +6,7 @@ import socket
 from dataclasses import dataclass
 
 from raylaunch._internal.core.protocol.commands import Assignment
+from raylaunch._internal.core.system.paths import RankFiles
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.classification import ending_of
 from raylaunch._internal.failures.endings import Ending, EndKind
@@ -16,6 +17,8 @@ class RankSettings:
     """The settings that an agent passes to a worker in order to promote it to a rank."""
 
     assignment: Assignment
+    #: The rank's log files, which the agent has created.
+    files: RankFiles
     #: The CPUs to which the rank is bound. If this is empty, the rank may use all CPUs.
     cpus: tuple[int, ...]
     #: A message for the rank's stderr.

@@ -20,7 +20,7 @@ The other modules can be read in any order:
 - `spawn_settings.py` copies the driver's settings of `multiprocessing`.
 - `torch_settings.py` copies the global settings of torch that the driver has changed.
 - `network_interface.py` chooses the network interface for gloo.
-- `output_relay.py` writes a rank's log files, so that a full disk can't fail the rank.
+- `output_relay.py` writes a rank's log files, so that a full or hanging disk can't stop the rank.
 - `preload.py` imports modules ahead of the promotion.
 - `server.py` answers the node's requests while the program runs.
 - `seeds.py` seeds the global random generators.

@@ -1,8 +1,8 @@
-"""Functions that set up a new rank's log files, CPU affinity, environment, working directory and progress reporting.
+"""Functions that set up a new rank's output, CPU affinity, environment, working directory and progress reporting.
 
 Both kinds of rank share these functions. A worker that runs a function calls them in its own process
 (`workers/function_rank.py`). For a script, the work is split between two processes. The worker, which hosts the
-TCPStore, prepares the log files, the environment and the working directory. The forked process that runs the script
+TCPStore, prepares the environment and the working directory. The forked process that runs the script
 then applies these settings (`workers/forks/rank_fork.py`).
 """
 
@@ -29,40 +29,36 @@ from raylaunch._internal.core.rank.progress import count_steps
 from raylaunch._internal.core.rank.server import Handler, start_server
 from raylaunch._internal.core.system import env, host_names, shared_folders
 from raylaunch._internal.core.system.import_hooks import when_imported
-from raylaunch._internal.core.system.paths import RankFiles, can_enter, make_rank_directory
+from raylaunch._internal.core.system.paths import can_enter
 from raylaunch._internal.private_apis import torch_private
-
-
-def create_log_files(config: WorkerConfig, rank: RankSettings) -> RankFiles:
-    """Create the rank's log directory and log files, and write `rank.note` to its stderr. Raises OSError."""
-    files = make_rank_directory(config.log_folder, rank.assignment.generation, rank.assignment.rank)
-    if rank.note:
-        shared_folders.write_if_possible(files.stderr, f"{rank.note}\n")
-    return files
 
 
 def redirect_output(stdout: str, stderr: str) -> None:
     """Redirect this process's stdout and stderr to files or pseudo-terminals, including the output of C libraries."""
-    redirect(1, stdout, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-    redirect(2, stderr, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    with contextlib.suppress(OSError):  # The disk may have failed just now. The output then stays where it is.
+        redirect(1, stdout, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        redirect(2, stderr, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
 
-def relay_output(directory: str) -> None:
-    """Insert a relay (`output_relay.py`) between this process and the log files that are its stdout and stderr.
+def relay_output(directory: str, *, logs: Sequence[int] = (1, 2)) -> None:
+    """Insert a relay (`output_relay.py`) between this process and the log files with the descriptors in `logs`.
 
     `directory` is the agent's directory. If the relay can't start, this process keeps writing to the files itself.
     """
-    readers, writers = zip(os.pipe(), os.pipe(), strict=True)
+    readers, writers = zip(*(os.pipe() for _ in logs), strict=True)
     package_parent = str(Path(__file__).parents[4])
-    command = [sys.executable, "-BIS", output_relay.__file__, package_parent, directory, *map(str, readers)]
+    pairs = [f"{reader}:{log}" for reader, log in zip(readers, logs, strict=True)]
+    command = [sys.executable, "-BIS", output_relay.__file__, package_parent, directory, *pairs]
     # With these variables, or in the rank's session, the relay would be killed together with the rank.
     environ = {name: value for name, value in os.environ.items() if not name.startswith("RAYLAUNCH_")}
 
     with contextlib.suppress(OSError, subprocess.CalledProcessError):
-        subprocess.check_call(command, stdin=subprocess.DEVNULL, pass_fds=readers, start_new_session=True, env=environ)
-        for descriptor, writer in enumerate(writers, start=1):
-            if not os.isatty(descriptor):  # The agent writes the log of a pseudo-terminal.
-                os.dup2(writer, descriptor)
+        subprocess.check_call(
+            command, stdin=subprocess.DEVNULL, pass_fds=(*readers, *logs), start_new_session=True, env=environ
+        )
+        for log, writer in zip(logs, writers, strict=True):
+            if not os.isatty(log):  # The agent writes the log of a pseudo-terminal.
+                os.dup2(writer, log, inheritable=os.get_inheritable(log))
     for pipe_end in (*readers, *writers):
         os.close(pipe_end)
 

@@ -25,7 +25,6 @@ from raylaunch._internal.core.rank import process_group, rank_setup
 from raylaunch._internal.core.rank.network_interface import gloo_interface
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.hidden_threads import start_hidden_thread
-from raylaunch._internal.core.system.paths import RankFiles
 from raylaunch._internal.core.system.procfs import own_process
 from raylaunch._internal.options.timeouts import LEASE_RETRY_SECONDS
 
@@ -34,7 +33,7 @@ if TYPE_CHECKING:
 
 
 class WorkerProcess:
-    """Sends heartbeats, hosts a TCPStore, and sets up the environment and log files of a rank."""
+    """Sends heartbeats, hosts a TCPStore, and sets up the environment of a rank."""
 
     def __init__(self, worker_id: int, config: WorkerConfig) -> None:
         self._config = config
@@ -58,12 +57,12 @@ class WorkerProcess:
         self._multi_node_interface = gloo_interface(self._config.host, nodes=2)
         return port
 
-    def _set_up(self, rank: RankSettings) -> RankFiles:
-        """Create the rank's log files, and set its environment variables in this process. Raises OSError."""
-        files = rank_setup.create_log_files(self._config, rank)
+    def _set_up(self, rank: RankSettings) -> None:
+        """Write `rank.note` to the rank's log, and set the rank's environment variables in this process."""
+        if rank.note:
+            shared_folders.write_if_possible(rank.files.stderr, f"{rank.note}\n")
         interface = self._multi_node_interface if rank.assignment.num_nodes > 1 else self._single_node_interface
-        rank_setup.set_rank_variables(self._config, rank, error_file=files.error, gloo_interface=interface)
-        return files
+        rank_setup.set_rank_variables(self._config, rank, error_file=rank.files.error, gloo_interface=interface)
 
 
 #: The delay before the heartbeat thread reconnects to the agent, in seconds.

@@ -8,7 +8,7 @@ An error beside the ranks must not end the training, but the user must learn of 
 - Python itself reports the exception of any other thread or callback. An agent has no console, so it calls
   `forward_errors` to send all these messages to the driver.
 
-`result_within` waits for work that may be late without being an error.
+`result_within` waits for work that may be late without being an error, and `call_within` for a call that may hang.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import errno
 import functools
 import logging
 import threading
@@ -64,6 +65,25 @@ async def result_within(work: Awaitable[_T], seconds: float, *, expected: _Error
         return await asyncio.wait_for(work, seconds)
     except errors:
         return None
+
+
+def call_within(seconds: float, function: Callable[..., _T], *arguments: object) -> _T:
+    """Call a function that may hang in a file system. After `seconds`, raise TimeoutError, which is an OSError.
+
+    The call runs in a daemon thread. In a pool, it would keep other work waiting, and this process from exiting.
+    """
+    outcome: concurrent.futures.Future[_T] = concurrent.futures.Future()
+
+    def call() -> None:
+        try:
+            outcome.set_result(function(*arguments))
+        except Exception as error:
+            outcome.set_exception(error)
+
+    threading.Thread(target=call, name="raylaunch-files", daemon=True).start()
+    if concurrent.futures.wait([outcome], seconds).not_done:
+        raise TimeoutError(errno.ETIMEDOUT, f"the file system hasn't answered within {seconds:g} s")
+    return outcome.result()
 
 
 def log_failure(future: asyncio.Future[Any] | concurrent.futures.Future[Any]) -> None:

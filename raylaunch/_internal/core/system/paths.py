@@ -114,16 +114,28 @@ def _ray_context() -> Any:
 class RankFiles:
     """The paths of the files that a rank writes."""
 
+    folder: str
     stdout: str
     stderr: str
     #: The value of TORCHELASTIC_ERROR_FILE, to which torch's `@record` writes an exception.
     error: str
 
 
+#: The files of a rank whose node has no room for any file. Nothing can be created in or beside this folder.
+NO_RANK_FILES = RankFiles(
+    folder=f"{os.devnull}/generation/rank", stdout=os.devnull, stderr=os.devnull, error=os.devnull
+)
+
+
 def make_rank_directory(folder: str, generation: int, rank: int) -> RankFiles:
     """Create a rank's directory and empty log files in a submission's folder, and return the paths. Raises OSError."""
     directory = run_folders.rank_folder(folder, generation, rank)
-    files = RankFiles(*(os.path.join(directory, name) for name in ("stdout.log", "stderr.log", "error.json")))
+    files = RankFiles(
+        folder=directory,
+        stdout=os.path.join(directory, "stdout.log"),
+        stderr=os.path.join(directory, "stderr.log"),
+        error=os.path.join(directory, "error.json"),
+    )
     run_folders.make_submission_folder(folder)
     shared_folders.make_folder(directory, mode=0o777)
 

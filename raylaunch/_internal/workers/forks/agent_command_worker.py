@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import os
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -29,7 +30,7 @@ from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.events import Match
 from raylaunch._internal.core.protocol.exit_record import Recorded, worker_token
 from raylaunch._internal.core.protocol.rank_command import Entry
-from raylaunch._internal.core.system.background import Background
+from raylaunch._internal.core.system.background import Background, call_within
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.workers.forks.agent_forkserver import (
@@ -40,7 +41,7 @@ from raylaunch._internal.workers.forks.agent_forkserver import (
 )
 from raylaunch._internal.workers.forks.agent_forkserver_client import ForkserverClient, ForkWorker
 from raylaunch._internal.workers.forks.agent_sessions import RankSession, RankSessions
-from raylaunch._internal.workers.forks.failure_details import explain_ending
+from raylaunch._internal.workers.forks.failure_details import explain_ending, write_error_file
 from raylaunch._internal.workers.forks.latest_placeholder import fill_in
 from raylaunch._internal.workers.forks.messages import ForkRequest, ImportRequest
 from raylaunch._internal.workers.forks.terminals.agent import NodeTerminals
@@ -48,6 +49,8 @@ from raylaunch._internal.workers.forks.terminals.agent_pseudo_terminal import Ra
 
 #: Stands in for the rank process until that process has been forked.
 _NOT_FORKED = Process(pid=0, started=0)
+#: How long the report of a rank's exit waits for the rank's files, in seconds.
+LOG_TIMEOUT = 5.0
 
 
 class CommandWorker(ForkWorker):
@@ -117,7 +120,7 @@ class CommandWorker(ForkWorker):
         return check_reply(reply)
 
     async def join(self, assignment: Assignment, *, function: Any, shards: Any) -> None:  # noqa: ARG002
-        """Prepare the rank's log files, environment and port. The user's program joins the process group itself.
+        """Prepare the rank's environment and port. The user's program joins the process group itself.
 
         This also waits for the ranks of older generations to exit, so that `run` can start the program immediately.
         """
@@ -236,8 +239,14 @@ class CommandWorker(ForkWorker):
         ending = replace(ending_from_status(status), pid=self._rank_process.pid)
         error_file = self._rank_request.env["TORCHELASTIC_ERROR_FILE"]
         is_script = self._rank_request.entry is not Entry.PROGRAM
-        explain = functools.partial(explain_ending, is_script=is_script, recorded=recorded)
-        return await self._in_thread(explain, ending, error_file, self._rank_request.stderr)
+        explain = functools.partial(explain_ending, ending, is_script=is_script, recorded=recorded)
+        try:
+            # The rank doesn't write this file itself, because a hanging file system would keep it from exiting.
+            if (exception := recorded.exception()) is not None:
+                await self._in_thread(call_within, LOG_TIMEOUT, write_error_file, exception, error_file)
+            return await self._in_thread(call_within, LOG_TIMEOUT, explain, error_file, self._rank_request.stderr)
+        except OSError:
+            return explain(os.devnull, os.devnull)
 
     async def _emit_exiting(self, status: int) -> None:
         """Report the failure of a rank that was already exiting when it was asked to stop."""

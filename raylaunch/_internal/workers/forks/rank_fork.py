@@ -50,7 +50,6 @@ from raylaunch._internal.failures.classification import ending_of
 from raylaunch._internal.workers.early_imports.forkserver import ScriptPreamble
 from raylaunch._internal.workers.early_imports.forkserver_reader import script_directory
 from raylaunch._internal.workers.early_imports.rank import EarlyImports
-from raylaunch._internal.workers.forks.failure_details import write_error_file
 from raylaunch._internal.workers.forks.messages import SIZE_BYTES, ForkRequest, ImportRequest, encode_message
 from raylaunch._internal.workers.forks.rank_function import ForkedRank
 from raylaunch._internal.workers.forks.rank_store import StoreProcess
@@ -187,8 +186,6 @@ def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.s
     except BaseException as error:
         ending = ending_of(error, skip_frames=_count_raylaunch_frames(error.__traceback__))
         record_ending(request.exit_record, ending)
-        if error_file := request.env.get("TORCHELASTIC_ERROR_FILE"):
-            write_error_file(ending, error_file)
         # Let the interpreter print the exception, through the script's own hook if the script has set one.
         sys.excepthook = _hide_raylaunch_frames(sys.excepthook)
         raise

@@ -1,7 +1,7 @@
 """The store process of a worker that runs a command line.
 
-This process hosts torch's store, and builds the `ForkRequest` for the worker's rank process. It also creates the rank's
-log files and searches for checkpoints, so that a hanging file system can't block the node agent.
+This process hosts torch's store, and builds the `ForkRequest` for the worker's rank process. It also searches for
+checkpoints, so that a hanging file system can't block the node agent.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from raylaunch._internal.core.rank.hooks import source_hooks
 from raylaunch._internal.core.rank.rank_setup import enter_driver_directory
 from raylaunch._internal.core.rank.worker_process import WorkerProcess
 from raylaunch._internal.core.system.env import rank_title
-from raylaunch._internal.core.system.paths import describe_log_error
 from raylaunch._internal.core.system.process_control import set_title
 from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.workers.forks.latest_placeholder import find_matches
@@ -53,7 +52,7 @@ class StoreProcess(WorkerProcess):
         return port
 
     def join(self, rank: RankSettings) -> ForkRequest | Ending:
-        """Create the rank's log files, and return the request for the rank process, or an `Ending` on failure."""
+        """Return the request for the rank process, or an `Ending` on failure."""
         config = self._config
         command = config.command
         if command.master_port and rank.assignment.rank == 0:
@@ -65,10 +64,7 @@ class StoreProcess(WorkerProcess):
                 return unhealthy_node_ending(config.host, f"{problem}; {advice}")
 
         has_users_interface = "GLOO_SOCKET_IFNAME" in os.environ
-        try:
-            files = self._set_up(rank)
-        except OSError as error:
-            return unhealthy_node_ending(config.host, describe_log_error(config.log_dir, error))
+        self._set_up(rank)
         enter_driver_directory(config, command.cwd, fallback=rank.ray_cwd)
 
         master_port = command.master_port or rank.assignment.master_port
@@ -82,8 +78,8 @@ class StoreProcess(WorkerProcess):
             args=tuple(string.Template(arg).safe_substitute(local_rank=env["LOCAL_RANK"]) for arg in command.args),
             cwd=os.getcwd(),
             env=env,
-            stdout=files.stdout,
-            stderr=files.stderr,
+            stdout=rank.files.stdout,
+            stderr=rank.files.stderr,
             fresh_interpreter=command.fresh_interpreter,
             exit_record=str(self._exit_record.path),
             cpus=rank.cpus,

@@ -24,8 +24,10 @@ from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.core.protocol.facts import Stage
 from raylaunch._internal.core.protocol.record import read_header
 from raylaunch._internal.plugins.reports.curves import Summary, encode_summary, summary_path
+from raylaunch._internal.plugins.status.coordinator import Activity
 from raylaunch._result import Report
 from tests.helpers.specs import make_spec
+from tests.helpers.submissions import submit
 from tests.simulator.long_run import write_long_run
 from tests.simulator.schedules import Fault
 from tests.simulator.simulation import simulate
@@ -144,3 +146,22 @@ def test_the_submissions_of_a_run_share_one_timeline_and_one_curve(tmp_path):
     text = page(history)
     for fact in ("1 h between them", "No end recorded", "Finished", "no such column"):
         assert fact in text
+
+
+@pytest.mark.parametrize("line", [0, 5])
+@pytest.mark.parametrize("damaged", [0, 1])
+def test_a_damaged_journal_hides_no_other_submission(empty_machine, tmp_path, monkeypatch, capsys, *, damaged, line):
+    monkeypatch.setenv("RAYLAUNCH_LOG_DIR", str(tmp_path / "runs"))
+    source = write_long_run(str(tmp_path / "source"), make_spec(num_workers=2, run_id="job"), (2,), [], 20)
+    journals = [submit(tmp_path / "runs", "job", "", Activity.FINISHED) / "journal.jsonl" for _ in range(2)]
+    lines = Path(source).read_bytes().splitlines(keepends=True)
+    journals[1 - damaged].write_bytes(b"".join(lines))
+    lines[line] = b"\0\0\xff\n"
+    journals[damaged].write_bytes(b"".join(lines))
+
+    report = tmp_path / "report.html"
+    assert cli.main(["report", "job", "-o", str(report)]) == 0
+    assert str(journals[damaged]) in capsys.readouterr().err
+    assert str(journals[damaged]) in report.read_text()
+    assert "Finished" in report.read_text()
+    assert cli.main(["report", str(journals[damaged]), "-o", str(report)]) == 2

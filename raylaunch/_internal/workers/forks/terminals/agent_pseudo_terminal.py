@@ -22,6 +22,7 @@ from typing import IO
 from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.node.rank_output import BATCH, CHUNK, Source
 from raylaunch._internal.core.rank.output_relay import append_to_log
+from raylaunch._internal.core.rank.rank_setup import relay_output
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.background import restart_thread_after_errors
 from raylaunch._internal.workers.forks.messages import ForkRequest
@@ -85,7 +86,7 @@ class TerminalOutput(PseudoTerminal):
         threading.Thread(target=self._receive_loop, name="raylaunch-terminal", daemon=True).start()
 
     def flush(self) -> None:
-        """Write all output so far to the log file, including incomplete lines. This may block on the file system."""
+        """Pass all output so far to the log's relay, including incomplete lines. This may block for some seconds."""
         with self._receive_lock:
             self._receive()
             self._write_log(self._transcript.flush())
@@ -175,6 +176,7 @@ class TerminalOutput(PseudoTerminal):
             # Keep the messages that raylaunch has written to the files while it set up the rank.
             notes = b"".join(map(shared_folders.read_bytes, self._log_paths))
             self._log = open(main_log, "wb", buffering=0, opener=shared_folders.opener)  # noqa: SIM115 - stays open
+            relay_output(self._directory, logs=[self._log.fileno()])  # A hanging file must not stall the rank.
             self._store_output(notes)
             with shared_folders.own_folder(main_log.parent) as directory:
                 for path in linked_logs:
