@@ -29,7 +29,7 @@ import enum
 import math
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from raylaunch._internal.core.coordinator.cluster_state import ClusterState, Group, Slot, Worker, WorkerState
@@ -264,8 +264,16 @@ class CoordinatorState:
             seed=seed,
             restarts=RestartPolicy(max_restarts=spec.max_restarts),
         )
-        self.request_group(spec.bounds.min_units, minimum=True)
+        #: The number of bundles in the minimum group. It stays if `fix_size` raises the run's minimum.
+        self.minimum_group_units = spec.bounds.min_units
+        self.request_group(self.minimum_group_units, minimum=True)
         self.begin_rendezvous(backoff=0.0, expected_bundles=0)
+
+    def fix_size(self) -> None:
+        """Allow only the live generation's world size for the rest of the run."""
+        size = self.generation.world_size
+        self.spec = replace(self.spec, num_workers=(size, size), world_sizes=None)
+        self.run.sizes.working.add(size)  # A failure must not make the run give up its only size.
 
     def begin_rendezvous(self, *, backoff: float, expected_bundles: int) -> None:
         """Begin a rendezvous that waits at least `backoff` seconds. See also `Rendezvous.expected_bundles`."""

@@ -500,7 +500,7 @@ def step_reached(state: CoordinatorState, event: events.StepReached) -> None:
 
 
 def state_used(state: CoordinatorState, event: events.StateUsed) -> None:
-    """Record what later generations must know about the program's State, or stop the run for a pause."""
+    """Record what later generations must know about the program's State, fix the size, or stop for a pause."""
     is_ending = state.phase in (Phase.STOPPING, Phase.SETTLING)
     if is_ending:
         state.output.ignore("the run is about to end")
@@ -512,6 +512,14 @@ def state_used(state: CoordinatorState, event: events.StateUsed) -> None:
         )
     elif event.action is events.StateAction.DIVERGED:
         state.run.restarts.errors.record_suspect_steps(event)
+    elif event.action is events.StateAction.NEEDS_FIXED_SIZE:
+        if state.is_current(event.generation) and len(state.spec.bounds.sizes) > 1:
+            state.fix_size()
+            state.log(
+                f"the run keeps its size of {state.generation.world_size} from now on, because its training can't"
+                " continue at another size. After the loss of a node, it waits for a replacement",
+                Level.WARNING,
+            )
     else:
         state.run.state_history.record(event)
 

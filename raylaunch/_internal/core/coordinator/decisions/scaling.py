@@ -119,7 +119,7 @@ def _is_fully_placed(state: CoordinatorState) -> bool:
 def _withdraw_outdated_minimum_group(state: CoordinatorState) -> None:
     """Request a pending minimum group anew if it avoids a node that is no longer silent."""
     cluster = state.cluster
-    is_pending = cluster.minimum_pending == state.spec.bounds.min_units
+    is_pending = cluster.minimum_pending == state.minimum_group_units
     if is_pending and state.placement.avoided_silent_nodes - _silent_nodes(state) - cluster.dead_nodes:
         state.release_groups([group for group in cluster.groups.values() if group.minimum])
         state.placement.schedule_retry(state.now)
@@ -138,7 +138,7 @@ def _retry_minimum_group(state: CoordinatorState) -> None:
     excluded_ids = {node.id for node in exclusion.excluded_nodes(state)}
     state.placement.avoided_silent_nodes = _silent_nodes(state)
     avoided_ids = (state.cluster.nodes_to_replace - excluded_ids) | _silent_nodes(state)
-    state.request_group(state.spec.bounds.min_units, minimum=True, avoid=tuple(sorted(avoided_ids)))
+    state.request_group(state.minimum_group_units, minimum=True, avoid=tuple(sorted(avoided_ids)))
 
 
 def _update_growth_requests(state: CoordinatorState) -> None:
