@@ -386,6 +386,7 @@ class StateAction(str, enum.Enum):
     REQUESTED_CLEANUP = "requested_cleanup"  #: it keeps checkpoints in this directory only until the run has succeeded
     PAUSED = "paused"  #: `State.pause` has written its checkpoint, and the ranks are exiting
     DIVERGED = "diverged"  #: State has found a NaN or an infinity, and is about to raise `NotFiniteError`
+    NEEDS_FIXED_SIZE = "needs_fixed_size"  #: the training has proved unable to continue at another world size
 
 
 @dataclass(kw_only=True)
