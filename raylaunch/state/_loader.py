@@ -68,6 +68,7 @@ class Loader:
         the same on all ranks, and changes with the world size. A further loader of a State has at least the number of
         the first loader, so that the program can take one batch from each loader in turn.
         """
+        self._loop.checks.unprepared_sources.discard(self._source)
         return self._source.batches_per_step
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -91,7 +92,7 @@ class Loader:
         Raises:
             TypeError: The sampler has no length, or the loader reads a shard of Ray Data.
         """
-        return len(Steps(self._source, self._loop, count=None, no_sync=())) * self.batches_per_step
+        return len(Steps(self._source, self._loop, count=None, no_sync=())) * self._source.batches_per_step
 
     def __iter__(self) -> Iterator[tuple[int, Any]]:
         """Yield an `(index, batch)` pair for each remaining batch of the current epoch.
@@ -138,7 +139,7 @@ class Loader:
 
         Raises:
             StateError: An argument is invalid, or the entries are the stages of a pipeline. The loop raises this error
-                if an optimizer steps inside the loop over a step's batches, or if a `break` there omits batches.
+                if an optimizer steps inside the loop over a step's batches, or after a `break` has omitted some.
         """
         if self._is_pipeline:
             raise StateError(
@@ -147,6 +148,7 @@ class Loader:
             )
         steps = Steps(self._source, self._loop, count=count, no_sync=() if no_sync is None else no_sync)
         self._source.prefetch_whole_steps()
+        self._loop.checks.unprepared_sources.discard(self._source)
         return steps
 
     def endless(self) -> Iterator[Any]:
@@ -155,7 +157,8 @@ class Loader:
         The iterator yields batches without indices. A step may take any multiple of `batches_per_step` batches, but all
         ranks must take the same number, and a resize must not change the multiple. No sample is dropped, because the
         last global batch of an epoch is filled from the next epoch. All loaders except the first can also be read in
-        this way in a loop over `State.epochs`.
+        this way in a loop over `State.epochs`. A step that makes no update may end in the middle of a global batch,
+        whose other batches are then dropped.
 
         Example:
             ::

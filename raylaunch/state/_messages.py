@@ -55,6 +55,8 @@ class Messages:
         self.closed_topics: set[str] = set()
         #: The message of the first mistake that this rank has passed to `refuse_mistake`.
         self.refusal: str | None = None
+        #: Whether the program's author is probably watching. A restart, a resume and the first steps' end clear this.
+        self.is_first_start = False
 
     def warn(self, text: str) -> None:
         self._send(text, topic=None)
@@ -72,6 +74,11 @@ class Messages:
         """
         if name not in self.ignored and self.refusal is None:
             self.refusal = f'{text}. If {harmless_if}, pass ignore_warnings=["{name}"] to State'
+
+    def refuse_at_first_start(self, name: str, text: str, *, harmless_if: str) -> None:
+        """Record a mistake that doesn't make the next step wrong. A job that nobody watches gets only a warning."""
+        report = self.refuse_mistake if self.is_first_start else self.warn_about_mistake
+        report(name, text, harmless_if=harmless_if)
 
     def raise_refusal(self) -> None:
         """Raise `StateError` on this rank if it has recorded a mistake."""

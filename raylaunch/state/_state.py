@@ -12,7 +12,7 @@ import math
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import torch.distributed as dist
 from torch import nn
@@ -42,18 +42,19 @@ from raylaunch.state._entries.objects import is_stateful
 from raylaunch.state._format import DataOrder
 from raylaunch.state._loader import Loader
 from raylaunch.state._loop.iteration import TrainingLoop
-from raylaunch.state._loop.status import LoopPhase
+from raylaunch.state._loop.status import EpochSection, LoopPhase
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages, announce_long_wait
 from raylaunch.state._pacing import SAVE_INTERVAL_SECONDS
 from raylaunch.state._peers import PEER_TIMEOUT, PeerGroup, require_descriptors
 from raylaunch.state._retention import Checkpoint
-from raylaunch.state._run_link import RunLink, is_restart, refuse_relative_path_on_own_disk
+from raylaunch.state._run_link import RunLink, is_first_generation, is_restart, refuse_relative_path_on_own_disk
 from raylaunch.state._saver import Saver
 from raylaunch.state._snapshots.memory import SnapshotStore
 from raylaunch.state._sources import SavedState, peek
 
 if TYPE_CHECKING:
     from raylaunch.state._checkpoints.storage import CheckpointStore
+    from raylaunch.state._loop.loaders import Source
 
 
 class State:
@@ -139,6 +140,8 @@ class State:
     _has_optional_checkpoints = False
     #: Whether `peek` opens the next training run. A program may also peek at another path, such as a teacher's.
     _peeks_at_own_path = False
+    #: The arguments of this process's calls of `peek`. The set-up may rebuild whatever these trainings have changed.
+    _peeked_paths: ClassVar[set[str | None]] = set()
 
     def __init__(
         self,
@@ -184,6 +187,7 @@ class State:
 
         self._peers = peers
         messages = Messages(rank=peers.rank, client=client, ignored=ignore_warnings)
+        messages.is_first_start = is_first_generation()
         self._messages = messages
         meter = CostMeter()
         entries, per_rank = move_global_loaders(entries, per_rank, messages)
@@ -197,6 +201,8 @@ class State:
             check_replicas=check_replicas,
             pipeline_stage=pipeline_stage,
         )
+        if (path and absolute_path(path)) in State._peeked_paths:
+            self._contents.expect_adapted_set_up()
         # Fail early if a state dict can't be pickled. A `DrivenState` instead warns at its first save.
         local_chunks = []
         with contextlib.suppress(CaptureError):
@@ -204,7 +210,7 @@ class State:
         if can_resize():
             self._contents.reject_training_in_per_rank()
             if per_rank:
-                messages.refuse_mistake(
+                messages.refuse_at_first_start(
                     "resize",
                     f"the size of this run can change, and the entries {sorted(per_rank)} of per_rank would then return"
                     " to their initial values. Give the run a fixed size, or use state.loader for the data",
@@ -280,6 +286,7 @@ class State:
         peers = _create_peer_group(context, call="State.peek()")
         client = Client()
         RunLink(path, number=State._count + 1).open()
+        State._peeked_paths.add(None if path is None else absolute_path(path))
         # The constructor of the State will show the same warnings, so mute them here.
         messages = Messages(rank=peers.rank, client=client, is_muted=True)
         snapshot_store = (
@@ -360,6 +367,7 @@ class State:
                 if state.step > 0:
                     print(f"resuming after {state.step} steps")
         """
+        self._contents.classes.has_shown_progress = True
         return self._loop.status.position.step
 
     @property
@@ -373,6 +381,7 @@ class State:
                     loss = train_step(next(batches))
                     print(f"epoch {state.epoch}, step {step}: {loss}")
         """
+        self._contents.classes.has_shown_progress = True
         return self._loop.status.position.epoch
 
     def __getitem__(self, name: str) -> Any:
@@ -392,6 +401,7 @@ class State:
         value = self._dict_for_entry(name)[name]
         if value is not None:
             self._contents.known_names.add(name)
+        self._contents.classes.has_shown_progress |= not is_stateful(value)
         self._loop.replay.record_read(name)
         return value
 
@@ -438,6 +448,8 @@ class State:
             )
         if self._loop.status.phase is LoopPhase.RUNNING and is_stateful(value):
             self._contents.require_object_from_set_up(name, value)
+            if self._loop.status.epoch_section is EpochSection.PROLOGUE:
+                self._contents.classes.rebuilt[name] = type(value)
         entries[name] = self._loop.replay.value_to_assign(name, old_value=entries.get(name), new_value=value)
 
     def __contains__(self, name: str) -> bool:
@@ -604,7 +616,15 @@ class State:
             raise StateError(f"the DataLoader refuses the arguments of state.loader: {error}") from error
         source.entries = [*self._contents.entries.values(), *self._contents.per_rank.values()]
         self._loop.loaders.attach(source)
+        if world_size == self._peers.size:  # With model parallelism, the later data-parallel sizes are unknown.
+            self._expect_more_batches(source, micro_batch_size)
         return Loader(source, self._loop, is_pipeline=self._contents.stages.first_rank is not None)
+
+    def _expect_more_batches(self, source: Source, micro_batch_size: Any) -> None:
+        """Note a loader whose steps would have more batches after a shrink."""
+        size = source.order.global_batch_size
+        if self._count_batches_per_step(size, micro_batch_size, world_size=world_sizes()[0]) > source.batches_per_step:
+            self._loop.checks.unprepared_sources.add(source)
 
     def _check_global_batch_size(self, value: Any, *, world_size: int) -> int:
         """Return `global_batch_size`, which must give a sample to each data-parallel rank at any size of the run."""
@@ -653,6 +673,7 @@ class State:
             messages=self._messages,
         )
         self._loop.loaders.attach(source)
+        self._expect_more_batches(source, micro_batch_size)
         self._contents.before_capture.append(lambda _peers: source.store_ids())
         return Loader(source, self._loop, is_pipeline=False)
 
@@ -725,7 +746,8 @@ class State:
         Inside the loop, the method returns immediately, because training couldn't resume exactly from the middle of a
         step. The checkpoint is written at the end of the current step. In a loop over `epochs`, a call during or after
         an epoch's last step takes effect at the end of that epoch. If this deferred checkpoint fails, State shows a
-        warning and training continues.
+        warning and training continues. With `keep=True`, State first waits for the end of an outage, and the loop
+        raises `StateError` after its final checkpoint if the checkpoint is still missing.
 
         Example:
             ::
@@ -746,8 +768,8 @@ class State:
         Raises:
             NotFiniteError: A trained tensor contains NaN or infinity.
             CheckpointError: The method was called outside the loop, and the checkpoint can't be written.
-            StateError: Another rank hasn't called this method, the State has no path or is closed, an entry can't be
-                saved, or `keep` or `wait` isn't a bool.
+            StateError: Another rank hasn't called this method, the State is closed, an entry can't be saved, or `keep`
+                or `wait` isn't a bool. Or the State has no path, which causes only a warning after the first steps.
         """
         if keep not in (True, False) or wait not in (True, False):
             raise StateError(f"save(keep={keep!r}, wait={wait!r}): pass True or False. For a number, use State(keep=)")

@@ -149,6 +149,7 @@ class _Batches:
         self._models = models
         self._loop = loop
         self._has_yielded_all = False
+        self._token = object()  # The optimizers' global hook must not keep the batches or the loop alive.
 
     def __len__(self) -> int:
         return len(self._pairs)
@@ -160,9 +161,9 @@ class _Batches:
             # The last pair completes the step, because `zip` doesn't ask its second iterator for a further item.
             self._has_yielded_all |= is_last
             if self._has_yielded_all:
-                loop.checks.unfinished_batches.discard(self)
+                loop.checks.partial_batches.iterations.discard(self._token)
             else:
-                loop.checks.unfinished_batches.add(self)
+                loop.checks.partial_batches.iterations.add(self._token)
             update_count = loop.checks.omissions.update_count
             with contextlib.ExitStack() as contexts:
                 for model in self._models:

@@ -113,7 +113,7 @@ class BatchSource:
         self._announced_epoch = 0
         self._batches: Iterator[Any] | None = None
         #: The number of slices that this rank has yet to take of the current global batch.
-        self._remaining_slices = 0
+        self.remaining_batches = 0
         #: The number of samples in the current global batch, and the number of global batches in the current step.
         self._global_batch_samples = 0
         self._global_batch_count = 0
@@ -148,7 +148,7 @@ class BatchSource:
     @property
     def batch_samples(self) -> int:
         """The number of samples in the batch that was taken last, or 0 if that batch only repeats a sample."""
-        number = (self.batches_per_step - 1 - self._remaining_slices) * self._world_size + self._rank
+        number = (self.batches_per_step - 1 - self.remaining_batches) * self._world_size + self._rank
         return len(range(number, self._global_batch_samples, self._world_size * self.batches_per_step))
 
     def mean_samples(self, own_samples: float) -> float:  # noqa: ARG002
@@ -304,8 +304,8 @@ class BatchSource:
 
     def take_batch(self, leftover: Iterable[Any] = ()) -> Any:
         """Load the next batch of the current epoch. The batch begins with the items `leftover` of earlier epochs."""
-        if self._remaining_slices and self._batches is not None:
-            self._remaining_slices -= 1
+        if self.remaining_batches and self._batches is not None:
+            self.remaining_batches -= 1
             return next(self._batches)
 
         assert self._epoch_order is not None
@@ -323,15 +323,15 @@ class BatchSource:
         self.position = replace(position, items=position.items + len(items))
         self._global_batch_samples = len(items[0] if self.order.sampler == "batch_sampler" else leftover + items)
         self._global_batch_count += 1
-        self._remaining_slices = self.batches_per_step - 1
+        self.remaining_batches = self.batches_per_step - 1
         return next(self._batches)
 
     def take_endless_batch(self) -> Any:
         """Load the next batch. If the current epoch has too few samples left, fill the batch from the next epoch."""
+        if self.remaining_batches:
+            return self.take_batch()
         if self._is_endless is False:
             raise StateError(_MIXED_USE_MESSAGE)
-        if self._remaining_slices:
-            return self.take_batch()
         size = self.order.global_batch_size
         leftover: list[Any] = []
         while True:
@@ -349,25 +349,16 @@ class BatchSource:
             leftover += items
             self.move_to_epoch(self.position.epoch + 1)
 
-    def finish_step(self) -> LoaderPosition:
-        """Return the position at which a resume continues after the current step."""
-        if self._remaining_slices:
-            self._messages.refuse_mistake(
-                "gradients",
-                "a step has ended in the middle of a global batch, so the size of a step depends on the world size, and"
-                " a resume skips samples. In each step, take loader.batches_per_step batches from each loader,"
-                " or create the loader with the most batches first",
-                harmless_if="a step should take only a part of a global batch",
-            )
-        elif self._is_endless and self._epoch_order is not None:
+    def finish_step(self, *, is_skipped: bool = False) -> LoaderPosition:
+        """Return the position at which a resume continues. A skipped step says nothing about the size of a step."""
+        if self._is_endless and self._epoch_order is not None and not self.remaining_batches:
             if not self._epoch_order.get(self.position.items, count=1):
                 self.move_to_epoch(self.position.epoch + 1)
             elif self.position.epoch != self._epoch_at_step_start and not self._loader.persistent_workers:
                 # The program learns of the new epoch only now. New workers will see a `dataset.set_epoch(state.epoch)`.
                 self._batches = None
-        self.position = record_step_size(
-            self.position, self._global_batch_count, world_size=self._world_size, messages=self._messages
-        )
+        count = 0 if is_skipped else self._global_batch_count
+        self.position = record_step_size(self.position, count, world_size=self._world_size, messages=self._messages)
         self._global_batch_count = 0
         self._epoch_at_step_start = self.position.epoch
         if self._is_endless is not None:  # Until the first batch, keep the saved length for the comparison.
@@ -380,7 +371,7 @@ class BatchSource:
         self.position = replace(self.position, epoch=epoch, items=0, sampler_digest=None)
         self._epoch_order = None
         self._batches = None
-        self._remaining_slices = 0
+        self.remaining_batches = 0
 
     def close(self) -> None:
         """Shut down the workers, by dropping the objects that own them."""

@@ -156,16 +156,14 @@ class ShardSource:
             self._step_batch_count = count  # The step continues in the new epoch.
         return self.take_batch()
 
-    def finish_step(self) -> LoaderPosition:
+    @property
+    def remaining_batches(self) -> int:
+        """The number of batches that this rank has yet to take of the current global batch."""
+        return -self._step_batch_count % self.batches_per_step
+
+    def finish_step(self, *, is_skipped: bool = False) -> LoaderPosition:
         """Return the position at which a resume continues. `store_ids` completes that position before a save."""
-        if self._step_batch_count % self.batches_per_step:
-            self._messages.refuse_mistake(
-                "gradients",
-                "a step has ended in the middle of a global batch, so the size of a step depends on the world size. In"
-                " each step, take loader.batches_per_step batches from each loader",
-                harmless_if="a step should take only a part of a global batch",
-            )
-        count = self._step_batch_count // self.batches_per_step
+        count = 0 if is_skipped else self._step_batch_count // self.batches_per_step
         self.position = record_step_size(self.position, count, world_size=self._peers.size, messages=self._messages)
         self._step_batch_count = 0
         self._new_ids += self._step_ids

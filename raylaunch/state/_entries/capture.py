@@ -449,17 +449,15 @@ class EntryTraversal:
                     return later_leaf.key
         return None
 
-    def partly_saved_optimizers(self) -> list[str]:
-        """Return the keys of the optimizers that train both saved and unsaved parameters."""
-        keys = []
+    def unsaved_parameters(self) -> list[tuple[str, torch.Tensor]]:
+        """Return the unsaved parameters of the optimizers that also have saved ones, each with its optimizer's key."""
+        found = []
         for optimizer, node in self._optimizers:
             parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-            is_saved = [
-                id(parameter) in self._parameter_names or self._is_stored(parameter) for parameter in parameters
-            ]
-            if any(is_saved) and not all(is_saved):
-                keys.append(node.key)
-        return keys
+            unsaved = [item for item in parameters if not (id(item) in self._parameter_names or self._is_stored(item))]
+            if len(unsaved) < len(parameters):
+                found += [(node.key, parameter) for parameter in unsaved]
+        return found
 
     def _describe_group(self, group: Mapping[str, Any]) -> list[Leaf]:
         """Return a `Leaf` for each parameter in an optimizer's parameter group, with the parameter's name as key."""

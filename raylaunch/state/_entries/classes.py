@@ -2,11 +2,15 @@
 
 If the user has edited the program, `hyperparameters.py` decides. If the saved loop has switched to another optimizer or
 scheduler, the set-up has built the earlier class, which would continue the training by another rule.
+
+That is known at the switch, so the loop is refused there. The exceptions are an object that the epoch's prologue has
+assigned, which a resume assigns again, and an object that the set-up has built with knowledge of the saved progress.
 """
 
 from __future__ import annotations
 
 import weakref
+from collections.abc import Collection
 from typing import Any
 
 from torch.optim import Optimizer
@@ -19,15 +23,28 @@ from raylaunch.state._entries.settings import class_key
 from raylaunch.state._format import Property, Structure
 from raylaunch.state._messages import Messages
 
+_SWITCHABLE = (Optimizer, LRScheduler)
+_HARMLESS_IF = "the loop replaces it before using it, or both act alike"
+
 
 class ClassCheck:
-    """Compares the classes when a state is loaded, and refuses a switch before the first step."""
+    """Compares the classes when a state is loaded, and refuses a switch before the next step."""
 
     def __init__(self, messages: Messages, *, refuses_switches: bool) -> None:
         self._messages = messages
         self._refuses_switches = refuses_switches
         #: The objects that have received the state of a later class, each with its refusal.
         self._switches: list[tuple[weakref.ref[Any], str]] = []
+        #: Whether the program has seen saved values, from which it may choose the classes of its later entries.
+        self.has_shown_progress = False
+        #: The class that the set-up would build again for each optimizer and scheduler, by the name of its entry.
+        self.built: dict[str, type] = {}
+        #: The classes of the objects that the current epoch's prologue has assigned.
+        self.rebuilt: dict[str, type] = {}
+
+    def register(self, entries: dict[str, Any], names: Collection[str]) -> None:
+        if self._refuses_switches and not self.has_shown_progress:
+            self.built |= {name: type(entries[name]) for name in names if isinstance(entries[name], _SWITCHABLE)}
 
     def compare(self, saved: Structure, traversal: EntryTraversal) -> None:
         """Compare the objects of the entries that `saved` has."""
@@ -41,20 +58,36 @@ class ClassCheck:
                 f"{problem}. Unless the two classes have the same state dict, use the old class, or choose another path"
             )
             is_switched = saved.settings.get(class_key(key), saved_class) != saved_class
-            if is_switched and self._refuses_switches and isinstance(value, Optimizer | LRScheduler):
-                refusal = (
-                    f"{problem}, because the loop has replaced it. To continue this training, create a {saved_class}"
-                    " before the loop. For a new training, keep both objects in entries from the start"
-                )
+            if is_switched and self._refuses_switches and isinstance(value, _SWITCHABLE):
+                refusal = f"{problem}, because the loop has replaced it. {_advice(saved_class)}"
                 self._switches.append((weakref.ref(value), refusal))
 
     def refuse_switches(self, entries: list[dict[str, Any]]) -> None:
-        """Raise `StateError`, unless the prologue has replaced the object again. Nothing sound could be saved."""
+        """Refuse a switch of the saved loop at once, because nothing sound could be saved. Record one of this loop."""
         while self._switches:
             reference, refusal = self._switches.pop()
             if id(reference()) in saved_ids_of(entries):
-                name = "optimizer" if isinstance(reference(), Optimizer) else "scheduler"
-                self._messages.refuse_mistake(
-                    name, refusal, harmless_if="the loop replaces it before using it, or both act alike"
-                )
+                self._messages.refuse_mistake(_mistake(reference()), refusal, harmless_if=_HARMLESS_IF)
                 self._messages.raise_refusal()
+
+        for name, built_class in self.built.items():
+            value = next(group[name] for group in entries if name in group)
+            class_name = type(value).__name__
+            if isinstance(value, _SWITCHABLE) and class_name != self.rebuilt.get(name, built_class).__name__:
+                self._messages.refuse_mistake(
+                    _mistake(value),
+                    f"the loop has replaced the {built_class.__name__} in {name} with a {class_name}, whose state a"
+                    f" resume couldn't load. {_advice(class_name)}",
+                    harmless_if=_HARMLESS_IF,
+                )
+
+
+def _mistake(value: object) -> str:
+    return "optimizer" if isinstance(value, Optimizer) else "scheduler"
+
+
+def _advice(class_name: str | None) -> str:
+    return (
+        f"To continue this training, create a {class_name} before the loop. For a new training, keep both objects in"
+        " entries from the start"
+    )

@@ -51,7 +51,7 @@ class StatefulLoaders:
 
                 make_resumable(stream)
             if any(map(_has_shuffle_buffer, streams)):
-                self._messages.refuse_mistake(
+                self._messages.refuse_at_first_start(
                     "shuffle_buffer",
                     f"{key} has a shuffle buffer, which Hugging Face doesn't save, so each resume skips the samples in"
                     " that buffer. Shuffle in a batched map, as the guide 'Recipes for State' shows under"

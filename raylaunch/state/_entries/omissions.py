@@ -5,7 +5,11 @@ hook for schedulers, so this module looks for them among Python's objects when i
 
 An optimizer has nothing to save if it has no state, or if that state lives within one step, as in the inner loop of
 meta-learning. An optimizer outside the entries is therefore refused only when it carries state into a second step, or
-when a scheduler changes its learning rate.
+when a saved scheduler changes its learning rate.
+
+A scheduler outside the entries may be left over, as from a search for the learning rate, so it is refused when it
+steps. In a loop over epochs, that may take a night. There, an optimizer's only scheduler is refused at once, unless it
+has stepped before the loop.
 """
 
 from __future__ import annotations
@@ -15,6 +19,7 @@ import gc
 import inspect
 import types
 import weakref
+from collections.abc import Callable
 from typing import Any
 
 from torch import Tensor, nn
@@ -26,6 +31,13 @@ from raylaunch.state._entries import objects
 from raylaunch.state._entries.gradients import LeftGradient
 from raylaunch.state._messages import Messages
 
+_HARMLESS_IF = {
+    "optimizer": "the program restores it, or it may begin again",
+    "scheduler": "it is unused, or is set from state.step",
+}
+#: The checks of the running loops. One loop may iterate several States, of which only one has the optimizer.
+_running_checks: weakref.WeakSet[OmissionCheck] = weakref.WeakSet()
+
 
 class OmissionCheck:
     """Checks each optimizer once.
@@ -34,9 +46,17 @@ class OmissionCheck:
         entries: The live dicts of the entries.
         messages: Records the refusal.
         finds_schedulers: Whether to search for schedulers, which can take a few tenths of a second.
+        after_update: Receives each optimizer that has updated the entries.
     """
 
-    def __init__(self, entries: list[dict[str, Any]], *, messages: Messages, finds_schedulers: bool) -> None:
+    def __init__(
+        self,
+        entries: list[dict[str, Any]],
+        *,
+        messages: Messages,
+        finds_schedulers: bool,
+        after_update: Callable[[Optimizer], None],
+    ) -> None:
         self.is_enabled = True
         #: Whether any optimizer has stepped in the current step.
         self.optimizer_has_stepped = False
@@ -44,9 +64,13 @@ class OmissionCheck:
         self.has_updated_entries = False
         #: How often an optimizer has updated the entries in this process.
         self.update_count = 0
-        self._entries = entries
+        self.entries = entries
         self._messages = messages
         self._finds_schedulers = finds_schedulers
+        self._after_update = after_update
+        self._has_epochs = False
+        #: The `last_epoch` of each scheduler that is in no entry, and that hasn't been seen to step.
+        self._idle_schedulers: list[tuple[weakref.ref[LRScheduler], int]] = []
         self._checked_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._first_steps: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
         #: One parameter's state of each unsaved optimizer. Resetting an optimizer replaces this dict.
@@ -60,9 +84,11 @@ class OmissionCheck:
         self._step = 0
         self._left_gradient: LeftGradient | None = None
 
-    def begin(self) -> None:
+    def begin(self, *, has_epochs: bool) -> None:
+        self._has_epochs = has_epochs
+        _running_checks.add(self)
         if self.is_enabled and self._finds_schedulers:
-            self._first_ids = saved_ids_of(self._entries)
+            self._first_ids = saved_ids_of(self.entries)
 
     def watch_gradient(self, parameters: list[Tensor]) -> None:
         """Refuse the next update if it uses the gradients that these parameters have at the end of this step."""
@@ -71,10 +97,15 @@ class OmissionCheck:
             self._left_gradient = LeftGradient(trained[0])
 
     def close(self) -> None:
+        _running_checks.discard(self)
         if self._left_gradient is not None:
             self._left_gradient.close()
 
     def finish_step(self) -> None:
+        for reference, last_epoch in self._idle_schedulers.copy():
+            if getattr(reference(), "last_epoch", last_epoch) != last_epoch:
+                self._idle_schedulers.remove((reference, last_epoch))
+                self._refuse("scheduler", reference())
         self._step += 1
         self._schedulers = None
         self.optimizer_has_stepped = False
@@ -97,12 +128,14 @@ class OmissionCheck:
         is_due = self._first_steps.setdefault(optimizer, self._step) < self._step
         is_checked = optimizer in self._checked_optimizers
         if self._saved_ids is None or (is_due and not is_checked):  # The loop may have replaced an entry.
-            self._saved_ids = saved_ids_of(self._entries)
+            self._saved_ids = saved_ids_of(self.entries)
 
         is_saved = id(optimizer) in self._saved_ids
         updates_entries = is_optimizer_of_entries(optimizer, self._saved_ids)
         self.has_updated_entries |= updates_entries
         self.update_count += updates_entries
+        if updates_entries:
+            self._after_update(optimizer)
         if not is_saved and not is_due:
             self._first_states[optimizer] = next(iter(_states_of(optimizer)), None)
         if is_checked or not (is_saved or is_due):
@@ -111,33 +144,39 @@ class OmissionCheck:
         self._checked_optimizers.add(optimizer)
         first_state = self._first_states.pop(optimizer, None)
         if not is_saved:
-            carries_state = any(first_state is None or state is first_state for state in _states_of(optimizer))
-            # A scheduler adds "initial_lr", and many schedulers compute the next rate from the optimizer's rate.
-            has_scheduler = any("initial_lr" in group for group in getattr(optimizer, "param_groups", ()))
-            if carries_state or has_scheduler:
-                self._refuse("optimizer", optimizer, harmless_if="the program restores it, or it may begin again")
+            if any(first_state is None or state is first_state for state in _states_of(optimizer)):
+                self._refuse("optimizer", optimizer)
             if type(optimizer) in self._searched_classes:  # The program may create a new optimizer in every epoch.
                 return
             self._searched_classes.add(type(optimizer))
-        if self._finds_schedulers and "scheduler" not in self._messages.ignored:
+        if self._finds_schedulers:
             self._check_schedulers(optimizer, self._saved_ids | self._first_ids)
 
     def _check_schedulers(self, optimizer: Optimizer, saved_ids: set[int]) -> None:
         if self._schedulers is None:
             # Unlike `isinstance`, this test doesn't wake lazy modules and proxies.
             self._schedulers = [weakref.ref(item) for item in gc.get_objects() if issubclass(type(item), LRScheduler)]
-        for reference in self._schedulers:
-            if getattr(reference(), "optimizer", None) is optimizer and id(reference()) not in saved_ids:
+        own = [reference for reference in self._schedulers if getattr(reference(), "optimizer", None) is optimizer]
+        unsaved = [reference for reference in own if id(reference()) not in saved_ids]
+        has_saved_scheduler = len(unsaved) < len(own)
+        if has_saved_scheduler and id(optimizer) not in saved_ids:  # Many schedulers compute a rate from the last one.
+            self._refuse("optimizer", optimizer)
+        for reference in unsaved:
+            last_epoch = getattr(reference(), "last_epoch", 0)
+            self._idle_schedulers.append((reference, last_epoch))
+            if self._has_epochs and self._messages.is_first_start and not has_saved_scheduler and last_epoch <= 0:
                 gc.collect()  # A scheduler that the program has dropped may remain in a reference cycle.
                 if reference() is not None:
-                    self._refuse("scheduler", reference(), harmless_if="it is unused, or is set from state.step")
+                    self._refuse("scheduler", reference())
 
-    def _refuse(self, name: str, value: object, *, harmless_if: str) -> None:
+    def _refuse(self, name: str, value: object) -> None:
+        if any(id(value) in saved_ids_of(check.entries) for check in _running_checks):
+            return
         self._messages.refuse_mistake(
             name,
             f"the {name} {type(value).__name__} is in no entry, and would begin again after a resume. Add it before the"
             f' loop, as in state["{name}"] = {name}, and choose another path if this one has checkpoints',
-            harmless_if=harmless_if,
+            harmless_if=_HARMLESS_IF[name],
         )
 
 

@@ -33,6 +33,7 @@ Each file uses only the files below it. The objects form no reference cycle, so 
     agreement.py   refuses a call that only some ranks make
     counter.py     counts a step that has finished or was interrupted
     checks.py      notices mistakes in the program's steps
+    partial_batches.py  refuses an update from only a part of a step's batches
     loaders.py     keeps the loaders' positions, and hands out the batches that count no steps
     replay.py      restores the random numbers, and replays an epoch's prologue
     status.py      records where the loop is

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -12,14 +13,19 @@ from raylaunch._deadlines import Deadline
 from raylaunch._internal.private_apis import torch_private
 from raylaunch.state._entries.contents import StateContents
 from raylaunch.state._entries.omissions import OmissionCheck
+from raylaunch.state._entries.outline import Outline
 from raylaunch.state._format import NO_LOOP
+from raylaunch.state._loop.partial_batches import PartialBatches
+from raylaunch.state._loop.saving import FIRST_STEPS
 from raylaunch.state._loop.status import LoopStatus
 from raylaunch.state._messages import FRESH_START_ADVICE, Messages
-from raylaunch.state._run_link import is_first_generation, is_new_run, is_restart
+from raylaunch.state._run_link import is_first_generation, is_new_run
 from raylaunch.state._unused import UnusedStateCheck, cancel_all_checks
 
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
+
+    from raylaunch.state._loop.loaders import Source
 
 #: A loop without a path warns after this time, in seconds. A shorter training has too little to lose.
 PATH_WARNING_SECONDS = 60.0
@@ -32,21 +38,27 @@ ONLY_IN_MEMORY_MESSAGE = (
 class StepChecks:
     """Watches the optimizers, the batches and the shards of one rank. No check communicates with other ranks."""
 
-    def __init__(self, status: LoopStatus, *, contents: StateContents, messages: Messages, rank: int) -> None:
+    def __init__(
+        self, status: LoopStatus, *, contents: StateContents, sources: Sequence[Source], messages: Messages, rank: int
+    ) -> None:
         self._status = status
         self._contents = contents
         self._messages = messages
+        self._is_new_training = status.position.loop == NO_LOOP
+        self.partial_batches = PartialBatches(sources, messages=messages)
         self.omissions = OmissionCheck(
             [contents.entries, contents.per_rank],
             messages=messages,
-            finds_schedulers=rank == 0 and is_first_generation(),
+            finds_schedulers=rank == 0 and is_first_generation() and self._is_new_training,
+            after_update=self.partial_batches.after_update,
         )
         self.unused_state = UnusedStateCheck(contents, messages=messages)
-        self._is_new_training = status.position.loop == NO_LOOP
-        if not self._is_new_training and is_restart():  # The program has used the loop, and may now skip it.
+        if not messages.is_first_start:  # A resumed program may skip the loop or the call that it has used to save.
             cancel_all_checks()
-        #: The `batches` of `Steps` that the program has begun to iterate, but whose last batch it hasn't taken.
-        self.unfinished_batches: set[object] = set()
+        #: The loaders to which a shrink would give more batches in a step, until the program asks for that number.
+        self.unprepared_sources: set[Source] = set()
+        #: The structure of the entries before the first epoch's prologue, while that prologue runs.
+        self._outline: Outline | None = None
         self._optimizer_hook: RemovableHandle | None = None
         #: When the warning about a missing path is due, or None if no such warning is pending.
         self._path_warning_at: Deadline | None = None
@@ -70,7 +82,7 @@ class StepChecks:
             status.position = replace(position, stage_totals=own_totals)
 
     def begin(self, *, has_storage: bool) -> None:
-        self.omissions.begin()
+        self.omissions.begin(has_epochs=self._status.kind == "epochs")
         # The global hook must not keep this object alive.
         hook = torch_private.hidden_from_dynamo(self.omissions.after_optimizer_step)
         self._optimizer_hook = register_optimizer_step_post_hook(hook)
@@ -82,6 +94,24 @@ class StepChecks:
         if self._optimizer_hook is not None:
             self._optimizer_hook.remove()
         self.omissions.close()
+        self.unprepared_sources.clear()
+
+    def begin_prologue(self) -> None:
+        self._contents.classes.rebuilt.clear()
+        if self._messages.is_first_start and self._status.position.epoch == 0 and not self._contents.set_up_may_adapt:
+            self._outline = Outline(self._contents.traverse_afresh())
+
+    def end_prologue(self) -> None:
+        """Refuse a first prologue that has changed the structure, which would otherwise end the first resume."""
+        key = self._outline and self._outline.first_difference(Outline(self._contents.traverse_afresh()))
+        self._outline = None
+        if key:
+            self._messages.refuse_mistake(
+                "epoch_start",
+                f"the code above the loop over the loader has changed the structure of an entry, at {key}, so the saved"
+                " state wouldn't fit after a resume. Make this change before you create the State",
+                harmless_if="the set-up rebuilds the saved structure, and a resume doesn't repeat the change",
+            )
 
     def refuse_update_inside_step(self) -> None:
         """Check a micro-batch that isn't the last one of its step."""
@@ -95,14 +125,6 @@ class StepChecks:
 
     def finish_step(self) -> None:
         """Check the current step, before it is counted."""
-        if self.unfinished_batches:
-            self.unfinished_batches.clear()
-            self._messages.refuse_mistake(
-                "gradients",
-                "the loop over a step's batches has ended early, so the step's samples depend on the world size. Move"
-                " the break below that loop. If you zip the batches of two loaders, create the one with more first",
-                harmless_if="a step may omit some of its batches",
-            )
         if not self.omissions.has_updated_entries:
             parameters = self._contents.warn_about_pending_gradients()
             if is_first_generation() and not self._contents.is_driven:
@@ -115,8 +137,23 @@ class StepChecks:
         is_first_step = self._is_new_training and step == self._status.resumed_step
         if is_first_step and is_first_generation() and not self._contents.is_driven:
             self._refuse_half_read_shards()
+            self._warn_about_shrink()
+        if step + 1 >= self._status.resumed_step + FIRST_STEPS:
+            self._messages.is_first_start = False
         if self._path_warning_at is not None and self._path_warning_at.has_passed:
             self._warn_about_missing_path()
+
+    def _warn_about_shrink(self) -> None:
+        """Announce the refusal that a shrink may bring. It isn't certain, because a program may count by itself."""
+        if self.unprepared_sources:
+            self._messages.warn_about_mistake(
+                "gradients",
+                "after a shrink, micro_batch_size gives a step more batches, but the program hasn't read"
+                " loader.batches_per_step. An update in the middle of these batches would end the run. Take the batches"
+                " from loader.steps(), or step only after loader.batches_per_step batches",
+                harmless_if="the program computes that number from the world size",
+                subject="shrink",
+            )
 
     def _warn_about_missing_path(self) -> None:
         self._path_warning_at = None

@@ -72,7 +72,7 @@ class Ending:
         self._status.require_open()
         cancel_all_checks()
         if not self._saver.has_storage:
-            self._messages.refuse_mistake(
+            self._messages.refuse_at_first_start(
                 "save",
                 "save() can't write a checkpoint, because the State has no path. Pass path to State",
                 harmless_if="this run needs no checkpoint",
@@ -129,7 +129,7 @@ class Ending:
         self._saving.reject_pause_with_skipped_batches()
         self._counter.count_or_discard_interrupted_step()
         if self._status.kind == "epochs" and self._status.epoch_section is not EpochSection.PROLOGUE:
-            self._loaders.finish_epoch()
+            self._counter.finish_epoch()
         require_same_step("leave the loop", status=self._status, peers=self._peers, timeout=timeout)
         if self._saving.is_pausing:
             self._messages.warn(

@@ -5,7 +5,7 @@ The loader that was created first defines the epochs and the steps, so `iteratio
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -30,8 +30,8 @@ class Loaders:
         self._peers = peers
         #: The sources of the loaders, in the order of their creation.
         self.sources: list[Source] = []
-        #: The further loaders that the program has begun to iterate in the current epoch.
-        self._iterated_sources: set[Source] = set()
+        #: The further loaders that the program has begun to iterate in the current epoch, with their indices.
+        self._iterated_sources: dict[Source, Iterator[int]] = {}
 
     def attach(self, source: Source) -> None:
         """Register the source of a loader's batches, and restore its position. All ranks must call this method."""
@@ -94,12 +94,12 @@ class Loaders:
         advice = "Take its batches from endless()"
         if source in self._iterated_sources:
             raise StateError(f"another loader can only be iterated once in an epoch. {advice}")
-        self._iterated_sources.add(source)
 
         epoch = self._status.position.epoch
+        self._iterated_sources[source] = source.batch_indices(epoch)
         is_read_in_steps = self._status.epoch_section is EpochSection.BATCHES
         first_step = self._status.position.step
-        for index in source.batch_indices(epoch):
+        for index in self._iterated_sources[source]:
             yield index, source.take_batch()
             self._status.require_open()
             if self._status.position.epoch != epoch:
@@ -117,20 +117,29 @@ class Loaders:
                 " below the loop over the loader that was created first, or put that loader first in zip()"
             )
 
-    def record_positions(self) -> None:
-        loaders = tuple(source.finish_step() for source in self.sources)
+    def drop_remaining_batches(self) -> bool:
+        """Finish the global batches that a step has left, as a resume would. Return whether there were any."""
+        # The first loader of a loop over epochs is left only together with its epoch.
+        sources = self.sources[1:] if self._status.kind == "epochs" else self.sources
+        batch_sources = [source for source in sources for _ in range(source.remaining_batches)]
+        for source in batch_sources:
+            next(self._iterated_sources.get(source, iter(())), None)
+            source.take_endless_batch()
+        return bool(batch_sources)
+
+    def record_positions(self, *, is_skipped: bool) -> None:
+        loaders = tuple(source.finish_step(is_skipped=is_skipped) for source in self.sources)
         if loaders:
             self._status.position = replace(
                 self._status.position, loaders=loaders, epoch=loaders[0].epoch, samples=loaders[0].items
             )
 
-    def finish_epoch(self) -> None:
-        self._status.require_open()
+    def finish_epoch(self, *, is_skipped: bool) -> None:
         self.sources[0].move_to_epoch(self._status.position.epoch + 1)
         for source in self.sources[1:]:
             if isinstance(source, BatchSource):
                 source.forget_changed_sampler()
-        self.record_positions()
+        self.record_positions(is_skipped=is_skipped)
         self._iterated_sources.clear()
         self._status.position = replace(self._status.position, epoch_generators=None, epoch_entry_generators=None)
         self._status.epoch_section = EpochSection.PROLOGUE

@@ -80,7 +80,7 @@ def test_a_new_run_does_not_skip_a_comprehension_that_an_exception_has_left(tmp_
     assert outcome == str(list(range(9))) or "larger total than 9" in outcome
 
 
-def test_a_restart_may_skip_the_finished_loop_and_go_on_updating(tmp_path, monkeypatch):
+def test_a_resumed_program_may_skip_the_finished_loop_and_go_on_updating(tmp_path):
     def run():
         weight = torch.nn.Parameter(torch.zeros(()))
         weight.grad = torch.ones(())
@@ -94,7 +94,6 @@ def test_a_restart_may_skip_the_finished_loop_and_go_on_updating(tmp_path, monke
         return weight.item()
 
     assert run() == -32
-    monkeypatch.setattr("raylaunch.state._loop.checks.is_restart", lambda: True)
     assert run() == -32
 
 

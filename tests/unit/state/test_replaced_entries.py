@@ -21,14 +21,14 @@ def cosine(optimizer):
     return CosineAnnealingLR(optimizer, 12)
 
 
-def train(path, *, first, switches_in, pause_at=None):
+def train(path, *, first, switches_in, pause_at=None, **options):
     torch.manual_seed(0)
     model = nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     entries = {"model": model, "optimizer": optimizer}
     with (
         contextlib.suppress(raylaunch.PlannedExit),
-        raylaunch.State(dict(entries, best=copy.deepcopy(model)), path=path) as state,
+        raylaunch.State(dict(entries, best=copy.deepcopy(model)), path=path, **options) as state,
     ):
         loader = state.loader(torch.ones(4, 1), 1)
         state["scheduler"] = first(optimizer)
@@ -51,12 +51,13 @@ def test_replaced_objects_cause_no_message(tmp_path, caplog):
     assert said(caplog) == []
 
 
-def test_a_resume_after_a_switch_of_the_class_is_refused_and_the_advice_works(tmp_path):
-    train(tmp_path, first=warm_up, switches_in=[1], pause_at=9)
-    with pytest.raises(StateError, match="create a CosineAnnealingLR before the loop"):
-        train(tmp_path, first=warm_up, switches_in=[1])
+def test_a_switch_of_the_class_is_refused_once_no_resume_would_repeat_it_and_the_advice_works(tmp_path):
+    for _ in ("switch", "resume"):
+        with pytest.raises(StateError, match="create a CosineAnnealingLR before the loop"):
+            train(tmp_path, first=warm_up, switches_in=[1])
+        assert raylaunch.State.checkpoints(tmp_path)[-1].step in (9, 10)
     resumed = train(tmp_path, first=cosine, switches_in=[1])
-    assert resumed == train(None, first=warm_up, switches_in=[1])
+    assert resumed == train(None, first=warm_up, switches_in=[1], ignore_warnings=["scheduler"])
 
 
 def test_a_switch_that_each_epoch_repeats_resumes_exactly(tmp_path):

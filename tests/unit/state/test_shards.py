@@ -119,24 +119,31 @@ def test_a_resume_with_another_accumulation_continues_the_steps_and_the_rows(is_
     assert torch.cat([batch["id"] for batch in batches]).tolist() == list(range(60))
 
 
-@pytest.mark.parametrize(("batches_in_a_step", "is_refused"), [(1, True), (2, False), (4, False)])
-def test_a_step_that_takes_only_a_part_of_the_global_batch_is_refused(batches_in_a_step, is_refused):
+@pytest.mark.parametrize("batches_in_a_step", [1, 2, 4])
+@pytest.mark.parametrize("updates", [False, True])
+def test_a_part_of_a_global_batch_is_refused_with_an_update_and_dropped_without(
+    monkeypatch, batches_in_a_step, updates
+):
     """An epoch has five batches, so some steps continue in the next epoch."""
-    source = new_source(ListShard(range(30)), global_batch_size=12, batches_per_step=2)
-    for _ in range(6):
-        for _ in range(batches_in_a_step):
-            source.take_endless_batch()
-        source.finish_step()
-    assert ("batches_per_step" in (source._messages.refusal or "")) == is_refused
+    monkeypatch.setattr("raylaunch.state._state.ResumableShard", lambda shard, **_: shard)
+    monkeypatch.setattr("raylaunch.state._state.check_shard_arguments", lambda *_, **__: None)
+    weight = torch.nn.Parameter(torch.zeros(()))
+    weight.grad = torch.ones(())
+    optimizer = torch.optim.SGD([weight])
 
+    def first_ids():
+        with raylaunch.State({"weight": weight, "optimizer": optimizer}) as state:
+            batches = state.loader(ListShard(range(30)), 12, micro_batch_size=6, id_column="id").endless()
+            for _ in state.steps(4):
+                yield [next(batches)["id"][0].item() for _ in range(batches_in_a_step)][0]  # noqa: RUF015
+                if updates:
+                    optimizer.step()
 
-def test_a_batch_that_a_break_abandons_causes_no_warning(caplog):
-    source = new_source(ListShard(range(30)), global_batch_size=12, batches_per_step=2)
-    next(source.batch_indices(0))
-    source.take_batch()
-    source.move_to_epoch(1)
-    source.finish_step()
-    assert not caplog.text
+    if updates and batches_in_a_step == 1:
+        with pytest.raises(StateError, match="batches_per_step"):
+            list(first_ids())
+    else:
+        assert list(first_ids()) == ([0, 24, 18, 12] if batches_in_a_step == 4 else [0, 12, 24, 6])
 
 
 class OvertakingShard(ListShard):
