@@ -47,4 +47,15 @@ def retained_names(kinds: Mapping[CheckpointId, Kind], *, keep: int) -> set[str]
     return names
 
 
+def superseded_names(kinds: Mapping[CheckpointId, Kind]) -> list[str]:
+    """Return the checkpoints that a full disk may cost, in the order in which to delete them.
+
+    Any later checkpoint supersedes a regular one, but only a later requested checkpoint supersedes a requested one.
+    """
+    checkpoints = sorted(kinds)
+    regular = [checkpoint.name for checkpoint in checkpoints[:-1] if kinds[checkpoint] == "regular"]
+    requested = [checkpoint.name for checkpoint in checkpoints if kinds[checkpoint] == "requested"]
+    return regular + requested[:-1]
+
+
 set_public_module("raylaunch.state", Checkpoint)

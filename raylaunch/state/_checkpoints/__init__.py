@@ -5,6 +5,7 @@ A checkpoint is on storage that all nodes share, either at a path or at an fsspe
     storage.py      writes and loads checkpoints
     planning.py     divides the chunks among the ranks, and assembles DCP's metadata
     directories.py  names, commits and deletes checkpoint directories
+    ownership.py    decides whose checkpoints count if several runs use one path
     reader.py       finds and reads the saved chunks that a rank needs
     files.py        writes and opens the files of one checkpoint
     records.py      converts between a tensor and its bytes in a file

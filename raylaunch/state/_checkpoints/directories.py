@@ -16,48 +16,32 @@ id, so each State generates a random *writer id* and includes it in its director
 directories with its own writer id and the *inherited* directories, which already existed when the State first listed
 the path.
 
-Each directory also records when its run opened the path. After a commit, a State looks for what another run has
-committed meanwhile. Both runs compare the same two times, so they agree on which run is the later one, whatever their
-clocks say. Whichever run notices the other *sets aside* the later run's checkpoints, with a file that makes State
-neither load nor delete them. The later run then ends. A dead run commits nothing, so it never hinders its successor.
+`ownership.py` decides whose checkpoints count.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import posixpath
 import re
 import secrets
-from collections.abc import Callable
-from typing import NamedTuple
+from collections.abc import Callable, Collection, Iterable
 
 from raylaunch.state._candidates import CheckpointId
 from raylaunch.state._checkpoints.checksums import ChecksumError, CommitMarker
+from raylaunch.state._checkpoints.ownership import NOTE_PATTERN, CheckpointDirectory, Note, Sequel, Survey
 from raylaunch.state._checkpoints.root import DirectoryEntry, StorageRoot
 from raylaunch.state._messages import Messages
-from raylaunch.state._retention import EXPIRING_KINDS, Kind, retained_names
+from raylaunch.state._retention import EXPIRING_KINDS, Kind, retained_names, superseded_names
 
 OWNER_MARKER = ".raylaunch"
 COMMIT_MARKER = ".committed"
-START_FILE = ".started"
 SET_ASIDE_MARKER = ".set-aside"
 #: The name of a checkpoint directory. The serial number orders checkpoints of the same step without relying on clocks.
 #: The last component is a hash of the run id.
 _NAME_PATTERN = re.compile(r"step-(?P<step>\d+)-(?P<serial>\d{6})_(?P<writer_id>[0-9a-f]{8})_[0-9a-f]{8}")
 _STEP_PATTERN = re.compile(r"step-(\d+)-")
-
-
-class CheckpointDirectory(NamedTuple):
-    """A checkpoint directory whose name matches its owner marker. Instances sort by step, then by creation order."""
-
-    step: int
-    name: str
-    writer_id: str
-    is_committed: bool
-    is_set_aside: bool
-    kind: Kind
-    #: The Unix time at which the directory's run opened the path, or 0 if the directory doesn't record it.
-    started_at: float
 
 
 class DirectoryManager:
@@ -67,8 +51,9 @@ class DirectoryManager:
         files: Provides access to the files under the path.
         keep: The number of checkpoints to keep of each kind.
         run_tag: The suffix that identifies this run in directory names.
-        started_at: The Unix time at which this run first opened the path.
-        is_restart: Whether this run has had an earlier generation.
+        path_tag: Identifies the path in the names of notes.
+        is_restart: Whether an earlier generation of this run has opened the path.
+        own_runs: The names under which this process has claimed paths. They don't belong to another live run.
         messages: Shows warnings to the user.
         url: A function that returns a directory's location without any password.
         describe: A function that returns an error's text without any password.
@@ -80,8 +65,9 @@ class DirectoryManager:
         *,
         keep: int,
         run_tag: str,
-        started_at: float,
+        path_tag: str,
         is_restart: bool,
+        own_runs: set[str],
         messages: Messages,
         url: Callable[[str], str],
         describe: Callable[[BaseException], str],
@@ -89,8 +75,9 @@ class DirectoryManager:
         self._files = files
         self._keep = keep
         self._run_tag = run_tag
-        self._started_at = started_at
+        self._path_tag = path_tag
         self._is_restart = is_restart
+        self._own_runs = own_runs
         self._messages = messages
         self._url = url
         self._describe_error = describe
@@ -98,7 +85,13 @@ class DirectoryManager:
         #: The names of the inherited directories, or None until the path has been listed.
         self._inherited_names: set[str] | None = None
         self._has_seen_checkpoint = False
-        #: What is known about the directories that nobody is writing, by name. None marks a directory that isn't ours
+        #: The name of this run, or "" until the path has been surveyed.
+        self._run = ""
+        #: The notes in the path itself, at the last listing.
+        self._loose_notes: frozenset[Note] = frozenset()
+        #: The kinds of the checkpoints that `checkpoints` has listed, except the user's copies.
+        self._kinds: dict[CheckpointId, Kind] = {}
+        #: What is known about the directories that no run is changing, by name. None marks a directory that isn't ours
         #: to delete, or that is deleted. A save doesn't read these again, so its cost doesn't grow with their number.
         self._settled: dict[str, CheckpointDirectory | None] = {}
 
@@ -107,7 +100,7 @@ class DirectoryManager:
 
         An error of the storage propagates, because an incomplete list would make State load an older checkpoint.
         """
-        originals = []
+        directories = []
         copies = []
         unused_names = set()
         entries = self._entries()
@@ -124,8 +117,8 @@ class DirectoryManager:
                         copies.append(copy)
                     else:
                         unused_names.add(entry.name)
-                elif directory.is_committed and not directory.is_set_aside and not self._is_of_later_run(directory):
-                    originals.append(CheckpointId(step=directory.step, name=directory.name))
+                else:
+                    directories.append(directory)
             except OSError as error:
                 # Other entries, such as lost+found or a circular link, may well be unreadable.
                 is_inaccessible = isinstance(error, PermissionError) or error.errno == errno.ELOOP
@@ -135,6 +128,9 @@ class DirectoryManager:
         # unmounted, or a path that a running training has pruned meanwhile, gives a different second listing.
         if unused_names and not unused_names <= {entry.name for entry in self._entries()}:
             raise FileNotFoundError("a directory has vanished while the path was being listed")
+        usable = self._survey_of(directories).usable_by(self._run)
+        self._kinds = _kinds_of(usable)
+        originals = list(self._kinds)
         self._has_seen_checkpoint = bool(originals or copies)
 
         # At the same step, prefer the original. It may be newer than the copy, whose name doesn't reveal its age.
@@ -143,8 +139,22 @@ class DirectoryManager:
 
     def kind(self, checkpoint: CheckpointId) -> Kind:
         """Return the kind of a checkpoint that `checkpoints` has listed."""
-        directory = self._settled.get(checkpoint.name)
-        return "permanent" if directory is None else directory.kind
+        return self._kinds.get(checkpoint, "permanent")
+
+    def claim(self) -> None:
+        """Tell other runs that this run has opened the path. Call this method after `checkpoints`."""
+        directory = max(self._kinds).name if self._kinds else ""
+        self._own_runs.add(self._run)
+        with contextlib.suppress(Exception):  # The path may be read-only. Each new checkpoint has the claim too.
+            self._write_note(directory, Note(self._run, "claim"))
+
+    def release(self) -> None:
+        """Tell other runs that this run has left the path."""
+        claim = Note(self._run, "claim")
+        with contextlib.suppress(Exception):  # The run then looks as if it had been killed.
+            for directory, notes in self._survey().notes_by_directory.items():
+                if claim in notes:
+                    self._files.remove_file(self._path_of(directory, claim))
 
     def new_name(self, step: int) -> str:
         """Return a name for a checkpoint that sorts after the names of all checkpoints of the same step."""
@@ -164,15 +174,23 @@ class DirectoryManager:
         return f"step-{step:09d}-{serial:06d}_{self._writer_id}{self._run_tag}"
 
     def create(self, name: str, kind: Kind) -> None:
+        """Create a directory. First delete unfinished ones, which jobs that die as they write would pile up."""
+        survey = self._survey()
+        needed_names = survey.needed_by_predecessor(self._run, ended_runs=self._own_runs)
+        for directory in self._deletable(survey):
+            if not directory.is_committed and directory.name not in needed_names:
+                self._delete(directory)
+
         self._files.make_directory(name)
         self._files.write(f"{name}/{OWNER_MARKER}", _owner_marker(name))
-        self._files.write(f"{name}/{START_FILE}", str(self._started_at).encode())
+        self._write_note(name, Note(self._run, "run"))
+        self._write_note(name, Note(self._run, "claim"))
         if kind in EXPIRING_KINDS:
             self._files.write(f"{name}/.{kind}", b"")
 
     def commit(self, name: str, marker: CommitMarker) -> None:
         """Mark a checkpoint as complete. All of its files must have been synced."""
-        expected_files = {OWNER_MARKER, *marker.files}
+        expected_files = {OWNER_MARKER, self._path_of("", Note(self._run, "run")), *marker.files}
         listed_files = {entry.name for entry in self._files.entries(name)}
         for file in expected_files - listed_files:
             if not self._files.exists(f"{name}/{file}"):  # NFS may have cached the listing.
@@ -180,35 +198,40 @@ class DirectoryManager:
         self._files.write_atomically(f"{name}/{COMMIT_MARKER}", marker.encode())
         self._has_seen_checkpoint = True
 
-    def prune(self, latest: CheckpointId) -> str | None:
-        """Delete unfinished directories and the checkpoints that have expired. Errors only cause a warning.
+    def prune(self, latest: CheckpointId, sequel: Sequel) -> bool:
+        """Settle who owns the path after a checkpoint, and delete what has expired. Errors only cause a warning.
 
         Returns:
-            The name of a checkpoint that an earlier run has written meanwhile, if any. Nothing is deleted then.
+            False if an earlier run has set this run aside. Nothing is deleted then.
         """
         try:
-            directories = self._directories()
-            earlier_name = self._set_aside_later_run(directories)
+            survey = self._set_aside_later_runs(latest, sequel)
         except Exception as error:  # The exception types depend on the file system.
             self._warn_about_deletion("", error)
-            return None
-        if earlier_name is not None:
-            return earlier_name
-        directories = self._deletable(directories)
+            return True
+        if self._run in survey.set_aside_runs:
+            return False
 
-        # If a checkpoint has a higher step than `latest`, State must have skipped it as damaged when it resumed. Such a
-        # checkpoint must not count towards `keep`, but it is kept, because the user may be able to repair it.
-        candidates = [directory for directory in directories if directory.step <= latest.step]
-        kinds = {
-            CheckpointId(step=directory.step, name=directory.name): directory.kind
-            for directory in candidates
-            if directory.is_committed
-        }
-        names = retained_names(kinds, keep=self._keep) | {latest.name}
-        for directory in candidates:
-            if directory.name not in names:
-                self._delete(directory)
-        return None
+        candidates = self._candidates(survey, latest)
+        names = retained_names(_kinds_of(candidates), keep=self._keep) | {latest.name}
+        names |= survey.needed_by_predecessor(self._run, ended_runs=self._own_runs)
+        expired = {directory.name: directory for directory in candidates if directory.name not in names}
+        self._move_notes(survey, latest, expired_names=expired)
+        for directory in expired.values():
+            self._delete(directory)
+        return True
+
+    def make_room(self, latest: CheckpointId) -> bool:
+        """Delete one checkpoint that a newer one supersedes, and return whether that has succeeded."""
+        candidates = {directory.name: directory for directory in self._candidates(self._survey(), latest)}
+        for name in superseded_names(_kinds_of(candidates.values())):
+            if name != latest.name and self._delete(candidates[name]):
+                self._messages.warn_once(
+                    f"the storage of {self._url('')} is full, so State deletes older checkpoints sooner than keep asks",
+                    topic="room",
+                )
+                return True
+        return False
 
     def discard(self, name: str) -> None:
         """Delete the directory of a checkpoint that has failed."""
@@ -218,29 +241,34 @@ class DirectoryManager:
     def discard_unfinished(self) -> None:
         """Delete the uncommitted directories that killed processes have left behind.
 
-        `prune` runs only after a successful checkpoint, so it can't help if these directories have filled the disk.
+        This includes the directory of a predecessor that may be alive, because that directory may have filled the disk.
         """
         with contextlib.suppress(Exception):  # The caller reports the failure of the storage.
-            for directory in self._deletable(self._directories()):
+            for directory in self._deletable(self._survey()):
                 if not directory.is_committed:
                     self._delete(directory)
 
     def discard_all(self) -> None:
         """Delete the checkpoints of all kinds, oldest first, but not the user's copies. Errors only cause a warning."""
-        for directory in self._deletable(self._directories()):
+        for directory in self._deletable(self._survey()):
             self._delete(directory)
 
     def _entries(self) -> list[DirectoryEntry]:
-        """List the path. The first listing determines which directories count as inherited."""
+        """List the path without its notes. The first listing determines which directories count as inherited."""
         entries = self._files.entries()
+        self._loose_notes = self._notes_among(entry.name for entry in entries)
+        entries = [entry for entry in entries if not NOTE_PATTERN.fullmatch(entry.name)]
         if self._inherited_names is None:
             self._inherited_names = {entry.name for entry in entries}
         return entries
 
     def _inspect(self, entry: DirectoryEntry) -> CheckpointDirectory | None:
-        """Return the result of `_read_directory`, and remember it unless a run may still be writing the directory."""
+        """Return the result of `_read_directory`, and remember it unless a run may still change the directory."""
         directory = self._read_directory(entry)
-        is_settled = entry.name in (self._inherited_names or ()) if directory is None else directory.is_committed
+        if directory is None:
+            is_settled = entry.name in (self._inherited_names or ())
+        else:
+            is_settled = directory.is_committed and not directory.notes
         if is_settled:
             self._settled[entry.name] = directory
         else:
@@ -259,7 +287,7 @@ class DirectoryManager:
         if self._files.read(f"{entry.name}/{OWNER_MARKER}") != _owner_marker(entry.name):
             return None
         is_committed = COMMIT_MARKER in contents
-        start = self._files.read(f"{entry.name}/{START_FILE}") if is_committed and START_FILE in contents else b""
+        notes = self._notes_among(contents)
         return CheckpointDirectory(
             step=int(match["step"]),
             name=entry.name,
@@ -267,7 +295,8 @@ class DirectoryManager:
             is_committed=is_committed,
             is_set_aside=SET_ASIDE_MARKER in contents,
             kind=next((kind for kind in EXPIRING_KINDS if f".{kind}" in contents), "permanent"),
-            started_at=float(start) if re.fullmatch(rb"\d+\.\d+", start) else 0.0,
+            run=next((note.run for note in notes if note.kind == "run"), ""),
+            notes=frozenset(note for note in notes if note.kind != "run" and is_committed),
         )
 
     def _inspect_copy(self, name: str) -> CheckpointId | None:
@@ -288,61 +317,89 @@ class DirectoryManager:
             step = int(step_in_name[1]) if step_in_name else 0
             return CheckpointId(step=step, name=name)
 
-    def _directories(self) -> list[CheckpointDirectory]:
-        """Return the directories that haven't been set aside, oldest first."""
+    def _survey(self) -> Survey:
+        """List the path again, and read the directories that may have changed."""
         directories = []
         for entry in self._entries():
             try:
                 directory = self._settled[entry.name] if entry.name in self._settled else self._inspect(entry)
-                if directory is not None and not directory.is_set_aside:
+                if directory is not None:
                     directories.append(directory)
             except OSError as error:
                 self._warn_about_deletion(entry.name, error)
-        return sorted(directories)
+        return self._survey_of(directories)
 
-    def _deletable(self, directories: list[CheckpointDirectory]) -> list[CheckpointDirectory]:
+    def _survey_of(self, directories: list[CheckpointDirectory]) -> Survey:
+        """Complete the last listing. The first survey determines this run's name."""
+        notes = {directory.name: directory.notes for directory in directories if directory.notes}
+        survey = Survey(sorted(directories), notes_by_directory={**notes, "": self._loose_notes})
+        if not self._run:
+            self._run = survey.choose_run(writer_id=self._writer_id, run_tag=self._run_tag, is_restart=self._is_restart)
+        for directory in [directory for directory in survey.usable_by(self._run) if directory.is_committed][-1:]:
+            self._settled.pop(directory.name, None)  # The next run that opens the path leaves its claim here.
+        return survey
+
+    def _deletable(self, survey: Survey) -> list[CheckpointDirectory]:
         return [
             directory
-            for directory in directories
-            if directory.writer_id == self._writer_id
-            or (self._is_inherited(directory) and not self._is_of_later_run(directory))
+            for directory in survey.usable_by(self._run)
+            if directory.writer_id == self._writer_id or directory.name in (self._inherited_names or ())
         ]
 
-    def _is_inherited(self, directory: CheckpointDirectory) -> bool:
-        return directory.name in (self._inherited_names or ())
+    def _candidates(self, survey: Survey, latest: CheckpointId) -> list[CheckpointDirectory]:
+        """Return the directories that may expire.
 
-    def _is_of_this_run(self, directory: CheckpointDirectory) -> bool:
-        is_of_earlier_generation = self._is_restart and directory.name.endswith(self._run_tag)
-        return directory.writer_id == self._writer_id or is_of_earlier_generation
+        If a checkpoint has a higher step than `latest`, State must have skipped it as damaged when it resumed. Such a
+        checkpoint must not count towards `keep`, but it is kept, because the user may be able to repair it.
+        """
+        return [directory for directory in self._deletable(survey) if directory.step <= latest.step]
 
-    def _is_of_later_run(self, directory: CheckpointDirectory) -> bool:
-        # What a new run finds is older than that run, even if a clock says otherwise.
-        may_be_later = self._is_restart or not self._is_inherited(directory)
-        return may_be_later and directory.started_at > self._started_at and not self._is_of_this_run(directory)
+    def _set_aside_later_runs(self, latest: CheckpointId, sequel: Sequel) -> Survey:
+        """Write this run's verdicts, and return a survey that includes them."""
+        survey = self._survey()
+        runs = survey.runs_to_set_aside(self._run, sequel)
+        for run in runs:
+            self._write_note(latest.name, Note(run, "verdict"))
+        if runs:
+            survey = self._survey()
 
-    def _set_aside_later_run(self, directories: list[CheckpointDirectory]) -> str | None:
-        """If two runs write, set aside the later run's checkpoints. If that is this run, name one of the other's."""
-        earlier_names = [
-            directory.name
-            for directory in directories
-            if directory.is_committed
-            and directory.started_at < self._started_at
-            and not (self._is_inherited(directory) or self._is_of_this_run(directory))
-        ]
-        for directory in directories:
-            # With equal run ids, only the time tells this run's earlier generations from the other run.
-            is_own = self._is_of_this_run(directory) and directory.started_at >= self._started_at
-            if self._is_of_later_run(directory):
+        # Verdicts expire, and mean nothing in a copy of the path, so each checkpoint gets a marker too.
+        set_aside_runs = survey.set_aside_runs
+        for directory in survey.directories:
+            if directory.run not in set_aside_runs or directory.is_set_aside or not directory.is_committed:
+                continue
+            self._files.write(f"{directory.name}/{SET_ASIDE_MARKER}", b"An earlier run was writing to this path\n")
+            self._settled.pop(directory.name, None)
+            if directory.run != self._run:
                 self._messages.warn_once(
                     f"a later run has written {self._url(directory.name)}. State ignores that run's checkpoints, and"
                     " that run ends if it writes again. Give each run its own path",
                     topic="concurrent run",
                 )
-            elif not (earlier_names and is_own):
-                continue
-            self._files.write(f"{directory.name}/{SET_ASIDE_MARKER}", b"An earlier run was writing to this path\n")
-            self._settled[directory.name] = None
-        return max(earlier_names, default=None)
+        return survey
+
+    def _move_notes(self, survey: Survey, latest: CheckpointId, *, expired_names: Collection[str]) -> None:
+        """Remove the obsolete notes. Move those in the path itself or in an expired directory to `latest`."""
+        kept_notes = survey.notes_to_keep(self._run, ended_runs=self._own_runs)
+        with contextlib.suppress(Exception):  # The next checkpoint tries again.
+            for directory, notes in survey.notes_by_directory.items():
+                may_stay = bool(directory) and directory not in expired_names
+                for note in notes if directory != latest.name else ():
+                    is_needed = note in kept_notes and note.run != self._run
+                    if is_needed and not may_stay:
+                        self._write_note(latest.name, note)
+                    if not (is_needed and may_stay):
+                        self._files.remove_file(self._path_of(directory, note))
+
+    def _notes_among(self, file_names: Iterable[str]) -> frozenset[Note]:
+        matches = filter(None, map(NOTE_PATTERN.fullmatch, file_names))
+        return frozenset(Note(match["run"], match["kind"]) for match in matches if match["path_tag"] == self._path_tag)
+
+    def _path_of(self, directory: str, note: Note) -> str:
+        return posixpath.join(directory, f".{note.kind}-{self._path_tag}-{note.run}")
+
+    def _write_note(self, directory: str, note: Note) -> None:
+        self._files.write(self._path_of(directory, note), b"")
 
     def _has_other_format(self, directory: CheckpointDirectory) -> bool:
         if directory.writer_id == self._writer_id or not directory.is_committed:
@@ -352,19 +409,23 @@ class DirectoryManager:
         except ChecksumError:  # No release can load this checkpoint.
             return False
 
-    def _delete(self, directory: CheckpointDirectory) -> None:
-        """Delete a directory, unless the user or another run has changed it since it was inspected."""
+    def _delete(self, directory: CheckpointDirectory) -> bool:
+        """Delete a directory, unless the user or another run has changed it since it was inspected. Return success."""
         name = directory.name
         try:
             entry = next((entry for entry in self._entries() if entry.name == name), None)
-            if entry is None or self._inspect(entry) != directory:
-                return
-            if not self._has_other_format(directory):
+            current = None if entry is None else self._inspect(entry)
+            if current not in (directory, directory._replace(notes=frozenset())):  # This run may have moved the notes.
+                return False
+            is_deletable = not self._has_other_format(directory)
+            if is_deletable:
                 self._files.remove_directory(name, first=COMMIT_MARKER, last=OWNER_MARKER)
             self._settled[name] = None
         except Exception as error:  # The exception types depend on the file system.
             self._settled.pop(name, None)
             self._warn_about_deletion(name, error)
+            return False
+        return is_deletable
 
     def _warn_about_deletion(self, name: str, error: Exception) -> None:
         self._messages.warn_once(
@@ -372,6 +433,11 @@ class DirectoryManager:
             " again after each checkpoint. Delete them yourself if they remain",
             topic="deletion",
         )
+
+
+def _kinds_of(directories: Iterable[CheckpointDirectory]) -> dict[CheckpointId, Kind]:
+    committed = [directory for directory in directories if directory.is_committed]
+    return {CheckpointId(step=directory.step, name=directory.name): directory.kind for directory in committed}
 
 
 def _owner_marker(name: str) -> bytes:

@@ -53,8 +53,7 @@ class CheckpointFiles:
         """
         name = f"__{rank}_0.distcp"
         locations = {}
-        with self._files.hiding_password():
-            self._files.make_directory(directory)  # NFS may not show rank 0's new directory yet.
+        self._files.make_directory(directory)  # NFS may not show rank 0's new directory yet.
         with self.create(f"{directory}/{name}") as stream:
             records = RecordWriter(stream)
             for item in items:
@@ -71,7 +70,7 @@ class CheckpointFiles:
     @contextlib.contextmanager
     def create(self, path: str) -> Iterator[ChecksumWriter]:
         """Open a new file for writing. At the end of the block, sync the file and record its checksums."""
-        with self._files.hiding_password(), self._files.create(path) as file:
+        with self._files.create(path) as file:
             stream = ChecksumWriter(file)
             try:
                 yield stream
@@ -89,12 +88,11 @@ class CheckpointFiles:
             return retry(lambda: self._read_range(path, start, end))
 
         stream = VerifyingReader(name, self.checksums[name], read_range, needed_ranges)
-        with self._files.hiding_password():
-            try:
-                yield stream
-            finally:
-                if stream.error is not None:
-                    raise stream.error
+        try:
+            yield stream
+        finally:
+            if stream.error is not None:
+                raise stream.error
 
     def _read_range(self, path: str, start: int, end: int) -> bytes:
         """Return a whole byte range of a file. Raise `ChecksumError` only if the file is missing or has a wrong size.

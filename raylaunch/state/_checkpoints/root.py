@@ -23,25 +23,42 @@ from raylaunch._deadlines import Deadline
 from raylaunch._files import UNSUPPORTED, replace_file
 from raylaunch._internal.failures.errors import CheckpointError
 from raylaunch.state._checkpoints.checksums import ChecksumError
-from raylaunch.state._checkpoints.urls import describe_error, open_file_system, without_password
+from raylaunch.state._checkpoints.urls import open_file_system
 
 T = TypeVar("T")
 
 #: The pauses between the attempts of an operation, in seconds. Their sum is the deadline for all attempts.
 RETRY_SECONDS = (0.1, 0.4, 1.5, 4.0, 8.0, 8.0, 8.0)
 _PROBE_TEXT = b"raylaunch.State checks that all ranks can use this path\n"
+_FULL = (errno.ENOSPC, errno.EDQUOT)
 #: The errors that last until somebody changes the storage.
-_LASTING = (*UNSUPPORTED, errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.ELOOP, errno.ENAMETOOLONG)
+_LASTING = (*UNSUPPORTED, *_FULL, errno.EFBIG, errno.EROFS, errno.ELOOP, errno.ENAMETOOLONG)
 #: The exceptions that are the answer of a working storage, or a fault of the program. s3fs sets no `errno` in them.
 _LASTING_TYPES = (
     *(FileNotFoundError, FileExistsError, NotADirectoryError, IsADirectoryError, PermissionError),
     *(ChecksumError, CheckpointError, PickleError, MemoryError, RuntimeError, TypeError, ValueError),
 )
+#: The HTTP statuses with which a working server refuses a request. Timeouts (408) and rate limits (429) pass.
+_LASTING_STATUSES = (400, 401, 403, 404, 405, 411, 413)
 
 
-def is_outage(error: Exception) -> bool:
+def is_outage(error: BaseException) -> bool:
     """Return whether an error may pass by itself. Each file system has its own types for that, so most errors may."""
-    return not isinstance(error, _LASTING_TYPES) and getattr(error, "errno", None) not in _LASTING
+    error = _unwrapped(error)
+    status = getattr(error, "status_code", None) or getattr(error, "code", None)  # Azure's SDK, and gcsfs
+    # gcsfs 2026.12 reports the status 403 only in this text.
+    is_refused = status in _LASTING_STATUSES or (type(error) is OSError and str(error).startswith("Forbidden: "))
+    return not (is_refused or isinstance(error, _LASTING_TYPES) or getattr(error, "errno", None) in _LASTING)
+
+
+def is_full(error: BaseException) -> bool:
+    """Return whether an error means that the disk or the quota has no more room."""
+    return getattr(_unwrapped(error), "errno", None) in _FULL
+
+
+def _unwrapped(error: BaseException) -> BaseException:
+    """Return the cause of a plain RuntimeError, in which adlfs 2026.8 wraps each error of an upload."""
+    return error.__cause__ if type(error) is RuntimeError and error.__cause__ is not None else error
 
 
 def retry(call: Callable[[], T], *, max_retries: int | None = None) -> T:
@@ -81,7 +98,6 @@ class StorageRoot:
     def __init__(self, url: str) -> None:
         self._fs, self.root = open_file_system(url)
         self.is_local = isinstance(self._fs, LocalFileSystem)
-        self._url = url
         self._is_s3 = type(self._fs).__module__ == "s3fs.core"
         #: Whether the last request has failed in an outage.
         self._is_down = False
@@ -102,18 +118,6 @@ class StorageRoot:
         except Exception as error:  # The exception types depend on the file system.
             self._is_down = is_outage(error)
             raise
-
-    @contextlib.contextmanager
-    def hiding_password(self) -> Iterator[None]:
-        """Remove the URL's password from any error raised in the block, because DCP logs the errors that it sees."""
-        try:
-            yield
-        except ChecksumError:
-            raise
-        except Exception as error:
-            if without_password(self._url) == self._url:
-                raise
-            raise OSError(describe_error(error, self._url)) from None
 
     def entries(self, directory: str = "") -> list[DirectoryEntry]:
         """List a directory. A missing directory counts as empty, because object stores don't distinguish the two."""

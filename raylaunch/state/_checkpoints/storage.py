@@ -22,28 +22,28 @@ import io
 import os
 import posixpath
 import secrets
-import time
 import weakref
 import zlib
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import cloudpickle
 import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.metadata import MetadataIndex
 
-from raylaunch._client import wait_until
+from raylaunch._client import Client, wait_until
 from raylaunch._internal.failures.errors import CheckpointError, StateError
 from raylaunch.state._candidates import CheckpointId
 from raylaunch.state._checkpoints.checksums import ChecksumError, CommitMarker, UnreadableError
 from raylaunch.state._checkpoints.directories import COMMIT_MARKER, OWNER_MARKER, SET_ASIDE_MARKER, DirectoryManager
 from raylaunch.state._checkpoints.files import METADATA, CheckpointFiles
+from raylaunch.state._checkpoints.ownership import Sequel
 from raylaunch.state._checkpoints.planning import Assignment, Offer, Receipt, Region, pickle_metadata, plan
 from raylaunch.state._checkpoints.reader import CheckpointReader
 from raylaunch.state._checkpoints.room import require_room_for_program
-from raylaunch.state._checkpoints.root import StorageRoot, is_outage, retry
+from raylaunch.state._checkpoints.root import StorageRoot, is_full, is_outage, retry
 from raylaunch.state._checkpoints.urls import describe_error, without_password
 from raylaunch.state._entries.capture import rank_key
 from raylaunch.state._entries.captured import CapturedState
@@ -64,6 +64,15 @@ _TEMPORARY_DIRECTORIES = {
     "*/runtime_resources/working_dir_files/*": "Ray's temporary copy of the working_dir",
     "*/session_*/artifacts/*/working_dirs/*": "the temporary directory of a Tune trial",
 }
+#: The names under which this process has opened paths (see `ownership.py`).
+_own_runs: set[str] = set()
+
+
+class _Failure(NamedTuple):
+    """The nature of an error. The error itself isn't kept, because its traceback holds the checkpoint's tensors."""
+
+    is_outage: bool
+    is_full: bool
 
 
 class CheckpointStore:
@@ -76,6 +85,7 @@ class CheckpointStore:
         path: The path without any password, for use in messages.
         peers: The process group for checkpoints. During training, only the thread that writes checkpoints uses it.
         is_optional: Whether an integration writes the checkpoints on its own. The training then doesn't depend on them.
+        is_leaving: Whether this run trains no further, so that a later run on the path may be its successor.
 
     Raises:
         StateError: The URL is invalid, or requires a package that isn't installed.
@@ -97,15 +107,18 @@ class CheckpointStore:
         peers: PeerGroup | None = None,
     ) -> None:
         self.is_optional = is_optional
+        self.is_leaving = False
         self.peers = peers or PeerGroup()
         self._is_current = is_current
         self._messages = messages
         self._describe_error = functools.partial(describe_error, url=path)
-        self._run_tag = f"_{zlib.crc32(run_id.encode()):08x}"
+        self._run_tag = f"_{_tag(self.peers.gather(_unique_run_id(run_id))[0])}"
         #: Whether all ranks have seen a file that rank 0 has written.
         self._is_path_verified = False
-        #: Whether this rank's first error since the last checkpoint began was an outage, or None without an error.
-        self._has_outage: bool | None = None
+        #: This rank's first error since the last checkpoint began, or None.
+        self._failure: _Failure | None = None
+        #: The checkpoint that was written or opened last, or else the newest listed one. A full disk never costs it.
+        self._latest: CheckpointId | None = None
         #: This rank's offer when the current plan was made, and the assignment that this rank has received.
         self._offer: Offer | None = None
         self._assignment: Assignment = {}
@@ -122,14 +135,17 @@ class CheckpointStore:
         #: A file on this node that tells later generations that the path has had a checkpoint.
         self._witness: Path | None = None
         if node_directory is not None:
-            self._witness = Path(node_directory, f"checkpoints_{zlib.crc32(os.fsencode(self.path)):08x}")
+            self._witness = Path(node_directory, f"checkpoints_{_tag(self.path)}")
 
+        # Jobs may share a run id, so a generation whose predecessors never came this far is no restart for the path.
+        has_opened_path = self.path in Client().earlier_paths or (self._witness is not None and self._witness.exists())
         self._directories = DirectoryManager(
             self._files,
             keep=keep,
             run_tag=self._run_tag,
-            started_at=_first_opened_at(self._witness),
-            is_restart=is_restart or not is_new_run,
+            path_tag=_tag(os.path.realpath(self.path) if self._files.is_local else self.path),
+            is_restart=is_restart if is_new_run else has_opened_path,
+            own_runs=_own_runs,
             messages=messages,
             url=self.url,
             describe=self._describe_error,
@@ -142,6 +158,13 @@ class CheckpointStore:
     def describe(self, checkpoint: CheckpointId) -> Checkpoint:
         """Return the public description of a listed checkpoint. Only rank 0 may call this method."""
         return Checkpoint(step=checkpoint.step, path=self.url(checkpoint.name), kind=self._directories.kind(checkpoint))
+
+    def permanent_steps(self, checkpoints: list[CheckpointId]) -> list[int]:
+        """Return the step of each permanent checkpoint among the listed checkpoints."""
+        kind = self._directories.kind
+        return self._on_rank_0(
+            lambda: [checkpoint.step for checkpoint in checkpoints if kind(checkpoint) == "permanent"]
+        )
 
     def is_from_this_run(self, checkpoint: CheckpointId) -> bool:
         """Return whether a checkpoint was written under this run's id. A rank may call this method on its own."""
@@ -163,6 +186,7 @@ class CheckpointStore:
         if not checkpoints and self._is_restart:
             self._reject_vanished_checkpoints()
         self._update_witness(has_checkpoint=bool(checkpoints))
+        self._latest = max(checkpoints, default=None)
 
         is_required = bool(checkpoints) or not self.is_optional
         try:
@@ -255,6 +279,7 @@ class CheckpointStore:
             UnreadableError: The checkpoint is damaged.
             CheckpointError: The checkpoint can't be read for another reason, such as an outage or another format.
         """
+        self._latest = checkpoint
         name = checkpoint.name
         reader = self._readers.get(name) or self._open_reader(name)
         self._readers[name] = reader
@@ -304,15 +329,53 @@ class CheckpointStore:
 
     # -- writing -----------------------------------------------------------------------------------------------------
 
-    def write(self, capture: CapturedState, chunks: list[Chunk], kind: Kind = "regular") -> None:
+    def claim(self) -> None:
+        """Tell other runs that this run has opened the path. A rank may call this method on its own."""
+        if self.peers.rank == 0 and self._is_path_verified:
+            self._directories.claim()
+
+    def release(self) -> None:
+        """Tell other runs that this run has left the path. A rank may call this method on its own."""
+        is_reachable = self._failure is None or not self._failure.is_outage
+        if self.peers.rank == 0 and self._is_path_verified and is_reachable:
+            self._directories.release()
+
+    def write(
+        self, capture: CapturedState, chunks: list[Chunk], kind: Kind = "regular", completes: bool = False
+    ) -> None:
         """Write and commit a checkpoint, to which this rank contributes `chunks`. All ranks raise the same errors.
+
+        `completes` says that this checkpoint completes the training.
 
         Raises:
             CheckpointError: The checkpoint can't be written.
-            StateError: An earlier run is still writing to the path. The checkpoint has been written, but is set aside.
+            StateError: An earlier run has set this run aside. The checkpoint has been written, but doesn't count.
         """
+        while True:
+            try:
+                name = self._write_directory(capture, chunks, kind)
+                break
+            except CheckpointError:
+                if not self._make_room():
+                    raise
+
+        self._update_witness(has_checkpoint=True)
+        latest = self._latest = CheckpointId(step=capture.step, name=name)
+        sequel: Sequel = "completes" if completes else "trains"
+        if Client().is_stopping() or (self.is_leaving and not completes):  # A stop may have begun during the write.
+            sequel = "leaves"
+        if not self._on_rank_0(lambda: self._directories.prune(latest, sequel)):
+            raise StateError(
+                f"an earlier run is still writing to {self.path}, or has completed its training there since this run"
+                " began. Only that run's checkpoints count, so give each run its own path. To continue this run's"
+                f" training, move {name} into an empty directory, delete its file {SET_ASIDE_MARKER}, and pass that"
+                " directory"
+            )
+
+    def _write_directory(self, capture: CapturedState, chunks: list[Chunk], kind: Kind) -> str:
+        """Make one attempt to write and commit a checkpoint, and return its name."""
         name_to_discard = None
-        self._has_outage = None
+        self._failure = None
         try:
             if not self._is_path_verified:
                 self._check_probe(self._on_rank_0(self._create_probe), is_fatal=False)
@@ -324,21 +387,22 @@ class CheckpointStore:
         except CheckpointError:
             self._on_rank_0(lambda: self._clean_up(name_to_discard))
             raise
+        return name
 
-        self._update_witness(has_checkpoint=True)
-        earlier_name = self._on_rank_0(lambda: self._directories.prune(CheckpointId(step=capture.step, name=name)))
-        if earlier_name is not None:
-            raise StateError(
-                f"an earlier run is still writing to {self.path}: it has added {earlier_name} since this run began."
-                " Only that run's checkpoints count, so give each run its own path. To continue this run's training,"
-                f" move {name} into an empty directory, delete its file {SET_ASIDE_MARKER}, and pass that directory"
-            )
+    def _make_room(self) -> bool:
+        """If the last attempt has met a full disk, delete a superseded checkpoint. Return whether that has worked."""
+        latest = self._latest
+        is_disk_full = self.peers.is_true_on_any_rank(self._failure is not None and self._failure.is_full)
+        if not is_disk_full or latest is None:
+            return False
+        return self._on_rank_0(lambda: self._is_current() and self._directories.make_room(latest))
 
     def has_failed_in_outage(self) -> bool:
         """Return whether the last checkpoint has failed for a reason that may pass by itself, unlike a full disk."""
         # A program doesn't wait for an optional checkpoint in a path that has never worked.
         is_worth_waiting = self._is_path_verified or not self.is_optional
-        return self.peers.is_true_on_any_rank(bool(self._has_outage) and is_worth_waiting)
+        has_outage = self._failure is not None and self._failure.is_outage
+        return self.peers.is_true_on_any_rank(has_outage and is_worth_waiting)
 
     def discard_all(self) -> None:
         """Delete State's checkpoints, because the program abandons their training."""
@@ -369,7 +433,7 @@ class CheckpointStore:
             items = planner.items(self._assignment)
             results = files.write_items(name, items, resolve=planner.resolve_data, rank=self.peers.rank)
         except Exception as error:  # The exception types depend on the file system.
-            self._has_outage = is_outage(error)
+            self._record_failure(error)
             problem = f"rank {self.peers.rank} can't write to {self.url(name)}: {self._describe_error(error)}"
         self.peers.raise_on_all_ranks(CheckpointError, problem)
         receipt = Receipt.of(results, self._assignment, files.checksums)
@@ -477,10 +541,12 @@ class CheckpointStore:
             raise CheckpointError(problem)
         return result  # type: ignore[no-any-return]
 
+    def _record_failure(self, error: Exception) -> None:
+        self._failure = self._failure or _Failure(is_outage=is_outage(error), is_full=is_full(error))
+
     def _error_message(self, error: Exception) -> str:
         """Return the message for a storage error, with setup advice if a remote path hasn't worked yet."""
-        if self._has_outage is None:
-            self._has_outage = is_outage(error)
+        self._record_failure(error)
         problem = f"rank {self.peers.rank} can't use {self.path}: {self._describe_error(error)}"
         advice = "The bucket must exist, and each rank needs credentials: from its node, or in the driver's variables"
         has_worked = self._is_path_verified or (is_outage(error) and not self._is_new_run)
@@ -494,14 +560,14 @@ def open_for_reading(path: str) -> CheckpointStore:
     return CheckpointStore(path, keep=1, run_id="", is_current=lambda: False, messages=messages, peers=peers)
 
 
-def _first_opened_at(witness: Path | None) -> float:
-    """Return the Unix time at which this run first opened the path on this node. A restart doesn't change that time."""
-    if witness is not None:
-        stamp = witness.with_suffix(".opened")
-        with contextlib.suppress(OSError):  # The node's disk may be full.
-            os.close(os.open(stamp, os.O_RDONLY | os.O_CREAT, 0o666))  # Unlike `touch`, this keeps a file's time.
-            return stamp.stat().st_mtime
-    return time.time()
+def _tag(text: str) -> str:
+    return f"{zlib.crc32(os.fsencode(text)):08x}"
+
+
+def _unique_run_id(run_id: str) -> str:
+    """Tell the jobs with torchrun's default id apart by the directory that torchrun 2.13 creates for each job."""
+    directory, _, _ = os.environ.get("TORCHELASTIC_ERROR_FILE", "").rpartition("/attempt_")
+    return directory if run_id == "none" and directory else run_id
 
 
 def _open_files(path: str) -> StorageRoot:

@@ -57,16 +57,6 @@ def test_the_earlier_run_counts_although_the_later_run_has_finished_at_a_higher_
     assert saved_count(tmp_path) == 1
 
 
-def test_a_run_continues_a_dead_run_whose_clock_was_ahead(tmp_path):
-    for total in (2, 4):
-        with raylaunch.State({"count": 0}, path=tmp_path) as state:
-            for _ in state.steps(total):
-                state["count"] += 1
-        for file in tmp_path.glob("*/.started"):
-            file.write_text("99999999999.0")
-    assert saved_count(tmp_path) == 4
-
-
 @pytest.mark.parametrize(
     "directory", ["runtime_resources/working_dir_files/code", "session_1/artifacts/a/working_dirs/b"]
 )

@@ -47,7 +47,9 @@ def steps(path):
 
 
 def contents(path):
-    return {file.relative_to(path): file.read_bytes() for file in path.rglob("*") if file.is_file()}
+    """Return the files, except the claims, which any State that opens the path leaves."""
+    files = [file for file in path.rglob("*") if file.is_file()]
+    return {file.relative_to(path): file.read_bytes() for file in files if not file.name.startswith(".claim-")}
 
 
 def warnings_in(caplog):
