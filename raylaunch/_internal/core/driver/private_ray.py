@@ -5,6 +5,7 @@ This instance never outlives the driver, so other drivers don't join it (see `di
 
 from __future__ import annotations
 
+import contextlib
 import glob
 import math
 import threading
@@ -15,6 +16,7 @@ from typing import Any
 
 import ray
 import ray.exceptions
+import ray.util
 
 from raylaunch._internal.core.driver import discovery
 from raylaunch._internal.core.driver.console_logging import announcing_wait
@@ -51,6 +53,7 @@ def start_private_ray(spec: RunSpec, init_options: Mapping[str, Any]) -> None:
             ray_private.on_loopback(),
             # This variable has the same effect in Ray's own processes.
             environment({"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}),
+            _without_metrics_on_ipv6(),
             ray_private.without_uv_upload(),
             # The runtime_env of a Ray job refers to packages that only the job's cluster has.
             environment({discovery.RAY_JOB_CONFIG: None}),
@@ -76,6 +79,16 @@ def start_private_ray(spec: RunSpec, init_options: Mapping[str, Any]) -> None:
         ) from error
     _uncounted_start_seconds = time.monotonic() - started_at
     _own_sessions.add(ray.get_runtime_context().get_session_name())
+
+
+def _without_metrics_on_ipv6() -> contextlib.AbstractContextManager[None]:
+    """Return a context manager that turns Ray's metrics off if Ray's address is an IPv6 address.
+
+    On a host with only IPv6, Ray 2.60 takes ::1 for loopback. Its exporter of metrics can bind only IPv4 addresses, and
+    the exporter's failure would end the whole node.
+    """
+    is_ipv6 = ":" in ray.util.get_node_ip_address()
+    return environment({"RAY_enable_metrics_collection": "0"} if is_ipv6 else {})
 
 
 def _call_in_lasting_thread(function: Callable[[], None]) -> None:

@@ -50,7 +50,9 @@ class WorkerProcess:
     def _open_store(self, port: int = 0) -> int:
         """Start a TCPStore server that lives as long as this process, and return its port."""
         # Scripts may connect to a chosen port at localhost. MASTER_ADDR may be the user's address, or a name for IPv6.
-        on_all_addresses = bool(port or self._config.has_master_addr or ":" in self._config.host)
+        # Ray takes ::1 only if that is the address of localhost, so this name needs no other address.
+        may_have_other_name = ":" in self._config.host and self._config.host != "::1"
+        on_all_addresses = bool(port or self._config.has_master_addr or may_have_other_name)
         store, port = process_group.open_store(self._config.host, port, on_all_addresses=on_all_addresses)
         self._stores.append(store)
         self._single_node_interface = gloo_interface(self._config.host, nodes=1)
