@@ -8,6 +8,7 @@ from __future__ import annotations
 import ast
 import inspect
 import linecache
+import logging
 from collections.abc import Collection, Iterator, Mapping
 from types import CodeType
 
@@ -55,6 +56,8 @@ def refuse_drivers_context(sent_names: Collection[str], environ: Mapping[str, st
     """Raise `ConfigError` if a variable that the ranks receive was computed from the driver's `get_context()`.
 
     The pickler can refuse a `Context`, but not a number, so this function follows the assignments in the source.
+    A score that the driver has computed on the context's device is harmless, but looks the same. So the driver's later
+    runs are refused only for a value that has passed through no other call.
 
     Args:
         sent_names: The names of the global and enclosing variables that were pickled with the function.
@@ -62,18 +65,26 @@ def refuse_drivers_context(sent_names: Collection[str], environ: Mapping[str, st
     """
     if not current.driver_calls or "context" in environ.get(ALLOW, ""):
         return
-    running_lines = {caller.frame.f_code: caller.lineno for caller in inspect.stack(context=0)}
+    problem = _find_context_value(sent_names, through_calls=True)
+    if problem and (not current.has_driver_trained or _find_context_value(sent_names, through_calls=False)):
+        raise ConfigError(problem)
+    if problem:
+        logging.getLogger("raylaunch").warning(problem)
 
+
+def _find_context_value(sent_names: Collection[str], *, through_calls: bool) -> str | None:
+    """Return a message about a variable that comes from the driver's context, and that the ranks receive."""
+    running_lines = {caller.frame.f_code: caller.lineno for caller in inspect.stack(context=0)}
     for calls in list(current.driver_calls):
         for code, line, is_script in calls:
-            names, is_returned = _follow_value(code, line)
+            names, is_returned = _follow_value(code, line, through_calls=through_calls)
             is_class_body = code.co_name != "<module>" and not code.co_flags & inspect.CO_OPTIMIZED
             # If this code is waiting for the run, its current statement names the run's arguments.
             statements = [node for node in _statements(code) if _spans(node, running_lines.get(code, 0))]
             passed_names = {name for node in statements[-1:] for name in _names(getattr(node, "value", None))}
             shared_names = set(sent_names).difference(code.co_varnames)
             if is_script and not is_class_body and (used_names := names & (passed_names | shared_names)):
-                raise ConfigError(
+                return (
                     f"train_fn gets the variable {min(used_names)!r}, which comes from a call of get_context() in the"
                     f" driver ({code.co_filename}:{line}). The driver is rank 0 of 1 on the CPU, and all ranks would"
                     " use its value. Call get_context() and compute the value inside train_fn. If all ranks should get"
@@ -81,14 +92,17 @@ def refuse_drivers_context(sent_names: Collection[str], environ: Mapping[str, st
                 )
             if not is_returned and not (is_class_body and names):
                 break
+    return None
 
 
-def _follow_value(code: CodeType, line: int) -> tuple[set[str], bool]:
+def _follow_value(code: CodeType, line: int, *, through_calls: bool) -> tuple[set[str], bool]:
     """Return the variables that `code` computes from the call in a line, and whether its caller gets such a value."""
     names: set[str] = set()
     is_returned = code.co_name in ("<lambda>", "<listcomp>", "<dictcomp>", "<setcomp>", "<genexpr>")
     for node in _statements(code):
         is_derived = _spans(node, line) or bool(names & _names(getattr(node, "value", None)))
+        call_count = sum(isinstance(part, ast.Call) for part in ast.walk(getattr(node, "value", None) or ast.Pass()))
+        is_derived &= through_calls or call_count <= int(_spans(node, line))
         if isinstance(node, (ast.Assign, ast.AnnAssign, ast.AugAssign)):
             targets = node.targets if isinstance(node, ast.Assign) else [node.target]
             if is_derived:

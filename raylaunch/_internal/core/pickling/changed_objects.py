@@ -4,6 +4,10 @@ A rank imports the modules afresh, so its `cfg` has the defaults. The driver rea
 that the script may change, and follows the call to the code that reads them. Each rank then compares those variables
 with its own, before the function starts.
 
+The driver's first run is refused for any difference, and for an assignment in a loop around the run, as in a sweep.
+Nobody may be watching a later run, and the driver may only have updated a timer. So that run is refused only if the
+ranks' code takes a value that differs.
+
 The *script* is the user's code on the driver's stack, together with the user's functions that this code calls.
 """
 
@@ -15,10 +19,13 @@ import inspect
 import linecache
 import logging
 import os
+import re
 import sys
 import traceback
+import warnings
+from collections import Counter, defaultdict
 from types import FunctionType, ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 from raylaunch._internal.core.pickling.fingerprints import CONSTANT_TYPES, fingerprint, is_definition
 from raylaunch._internal.core.pickling.imported_objects import ImportedObjectsMixin, import_module, key_of
@@ -32,27 +39,80 @@ from raylaunch._internal.core.pickling.variable_uses import (
     Use,
     find_uses,
 )
+from raylaunch._internal.core.rank import current
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.own_code import PYTHON, is_own_code, library_of
 
-#: The modules and variables that the script may change. If the ranks' modules would miss a change, the value is the
-#: place of that change, with the fingerprint of the driver's variable.
-Changes = dict[tuple[str, str], tuple[str, str] | None]
 _LEAVES = CONSTANT_TYPES - {tuple}
+#: For the key of a variable, the paths through which the ranks' code takes values, each with `Use.is_command`.
+_Paths = dict[Any, set[tuple[tuple[str, ...], bool]]]
+_WHOLE_OBJECT = ((), False)
+
+
+class Change(NamedTuple):
+    """A possible change of a variable, which the ranks' modules would miss."""
+
+    place: str
+    fingerprint: str
+    is_swept: bool
+    #: The parts that a rank compares. Each has its path, its fingerprint, and whether a difference refuses the run.
+    parts: list[tuple[tuple[str, ...], str, bool]]
+
+
+#: The modules and variables that the script may change. The value is None unless the ranks' modules would miss that.
+Changes = dict[tuple[str, str], Change | None]
 
 
 def find_changes(call: Any, pickler: ImportedObjectsMixin) -> Changes:
     """Return the variables of modules that the driver's script may change."""
-    suspects = [(use, *variable) for use in _script_uses() for variable in _changed_variables(use, pickler)]
-    libraries = {None, *(_library_of_module(module) for _, module, _ in suspects)}
-    read, handled = _follow(call, pickler, libraries) if suspects else (set(), set())
-    changes: Changes = {(module, name): None for _, module, name in suspects}
-    for use, module, name in suspects:
+    suspects = [(use, variable) for use in _script_uses() for variable in _changed_variables(use, pickler)]
+    libraries = {None, *(_library_of_module(module) for _, (module, _) in suspects)}
+    read, handled = _follow(call, pickler, libraries) if suspects else ({}, set())
+    changes: Changes = dict.fromkeys(variable for _, variable in suspects)
+    for module, name in changes:
         value = pickler.modules[module].get(name)
         key = key_of(name, value)
-        if key in read and not handled & {key, (key, use.path, use.action)}:
-            changes[module, name] = changes[module, name] or (use.place, _fingerprint(value))
+        uses = [use for use, variable in suspects if variable == (module, name)]
+        missed = [use for use in uses if not handled & {key, (key, use.path, use.action)}]
+        if key in read and missed:
+            changes[module, name] = _describe_change(value, missed, paths=read[key])
     return changes
+
+
+def _describe_change(value: Any, uses: list[Use], *, paths: set[tuple[tuple[str, ...], bool]]) -> Change:
+    """Combine the script's uses that may change a variable with the paths through which the ranks take its values."""
+    full_hash = _fingerprint(value)
+    if not current.has_driver_trained:
+        assigned = [use for use in uses if use.is_in_running_loop and use.action in (ASSIGN, UPDATE)]
+        taken = [path for path, is_command in paths if not is_command]
+        swept = [use for use in assigned if any(_overlaps(use.path, path) for path in taken)]
+        return Change((swept or uses)[0].place, full_hash, is_swept=bool(swept), parts=[((), full_hash, True)])
+
+    # An object that only its own methods change, such as a timer, may be passed around without being read.
+    may_be_record = all(use.action == CALL for use in uses) and not hasattr(type(value), "keys")
+    parts = []
+    for path, is_command in paths:
+        part = _part(value, path)
+        is_certain = not is_command and (type(part) in CONSTANT_TYPES or not may_be_record)
+        parts.append((path, full_hash if part is value else _fingerprint(part), is_certain))
+    return Change(uses[0].place, full_hash, is_swept=False, parts=parts)
+
+
+def _overlaps(assigned: tuple[str, ...], taken: tuple[str, ...]) -> bool:
+    return assigned[: len(taken)] == taken[: len(assigned)]
+
+
+def _part(value: Any, path: tuple[str, ...]) -> Any:
+    """Follow a path as far as no code has to run. A method, a property or a computed key stands for its whole owner."""
+    for step in path:
+        items = value if issubclass(type(value), dict) else getattr(value, "__dict__", {})
+        key = re.sub(r"^\['([^'\\]*)'\]$", r"\1", step)
+        if key not in items:
+            # A mapping of another class may compute the item, for example from a dotted key.
+            is_absent = key != step and type(value) in (dict, defaultdict, Counter)
+            return None if is_absent else value
+        value = items[key]
+    return value
 
 
 def refuse_missed_changes(changes: Changes) -> None:
@@ -60,14 +120,22 @@ def refuse_missed_changes(changes: Changes) -> None:
     is_first_generation = int(os.environ.get("RAYLAUNCH_GENERATION", "1")) <= 1
     for (module, name), change in changes.items():
         own_module = import_module(module, has_fallback=True) if change and is_first_generation else None
-        if change and own_module and _fingerprint(vars(own_module).get(name)) != change[1]:
-            raise ConfigError(
-                f"{name!r} of the module {module} has other values in the driver, which may have changed it at"
-                f" {change[0]}. A rank imports the module afresh, so its modules would train without that change. Move"
-                " the change into the function, and pass its values in `args`, or launch the script with `raylaunch"
-                f" run`. If the rank's own values are right, add this line to the function: `from {module} import"
-                f" {name} as _`"
-            )
+        if not change or not own_module:
+            continue
+        own = vars(own_module).get(name)
+        parts = change.parts if _fingerprint(own) != change.fingerprint else []
+        differences = [is_certain for path, drivers, is_certain in parts if _fingerprint(_part(own, path)) != drivers]
+        problem = "gets a value for each run" if change.is_swept else "has other values"
+        message = (
+            f"{name!r} of the module {module} {problem} in the driver, which may have changed it at {change.place}. A"
+            " rank imports the module afresh, so its modules would train without that change. Move the change into the"
+            " function, and pass its values in `args`, or launch the script with `raylaunch run`. If the rank's own"
+            f" values are right, add this line to the function: `from {module} import {name} as _`"
+        )
+        if change.is_swept or any(differences):
+            raise ConfigError(message)
+        if differences:
+            warnings.warn(message, stacklevel=1)
 
 
 def _script_uses() -> list[Use]:
@@ -78,7 +146,8 @@ def _script_uses() -> list[Use]:
         is_cell = line == TOP_LEVEL and "__file__" not in frame.f_globals
         cells = [file for file in list(linecache.cache) if is_cell and is_own_code(file) and not os.path.isfile(file)]
         for file in dict.fromkeys([*cells, frame.f_code.co_filename]):
-            uses += find_uses(file, line, frame.f_globals, frame.f_locals)
+            current_line = frame.f_lineno if file == frame.f_code.co_filename else 0
+            uses += find_uses(file, line, frame.f_globals, frame.f_locals, current_line=current_line)
 
     followed = set()
     for use in (use for use in uses if use.action == CALL):  # The list grows meanwhile.
@@ -124,29 +193,34 @@ def _changed_object(use: Use, pickler: ImportedObjectsMixin) -> list[tuple[str, 
     return [holder] if holder and is_watched and (is_written or pickler.is_picklable(use.value)) else []
 
 
-def _follow(call: Any, pickler: ImportedObjectsMixin, libraries: set[str | None]) -> tuple[set[Any], set[Any]]:
+def _follow(call: Any, pickler: ImportedObjectsMixin, libraries: set[str | None]) -> tuple[_Paths, set[Any]]:
     """Follow the call's objects, and the code of `libraries`, in which None stands for the user's code.
 
-    Returns the keys of the variables that a rank would take from its modules. The second set has the changes that the
+    Returns the variables that a rank would take from its modules, with their paths. The set has the changes that the
     rank repeats, and the keys of the variables that the function takes care of.
     """
-    read: set[Any] = set()
+    reached: set[Any] = set()
+    # The source doesn't tell which values of these variables the ranks take, because other objects contain them.
+    contained: set[Any] = set()
+    paths: _Paths = defaultdict(set)
     handled: set[Any] = set()
     visited: dict[tuple[int, str], Any] = {}
     # An object is a part of the call itself, or of a copied global variable, or it comes from a rank's module.
     pending: list[tuple[Any, str]] = [(call, "call")]
     for value, origin in ((value, origin) for value, origin in pending if (id(value), origin) not in visited):
         visited[id(value), origin] = value
-        read.update([id(value)] if origin == "module" or is_definition(value) else [])
+        reached.update([id(value)] if origin == "module" or is_definition(value) else [])
         if not is_definition(value):
-            pending += [(part, origin) for part in gc.get_referents(value) if type(part) not in _LEAVES]
+            parts = [part for part in gc.get_referents(value) if type(part) not in _LEAVES]
+            contained.update(map(id, parts) if origin == "module" else ())
+            pending += [(part, origin) for part in parts]
         elif type(value) is not FunctionType:
             module = value.__module__ if issubclass(type(value), type) else vars(value).get("__name__", "")
             is_copy = module not in pickler.modules
             attributes = (
                 vars(value) if module == "__main__" or (not is_copy and _library_of_module(module) in libraries) else {}
             )
-            read.update(key_of(name, item) for name, item in attributes.items() if not is_copy)
+            contained.update(key_of(name, item) for name, item in attributes.items() if not is_copy)
             parts = [*attributes.values(), *(value.__bases__ if issubclass(type(value), type) else ())]
             pending += [(part, origin if is_copy else "module") for part in parts if type(part) is not ModuleType]
         else:
@@ -157,7 +231,9 @@ def _follow(call: Any, pickler: ImportedObjectsMixin, libraries: set[str | None]
             own_uses = [
                 use for use in uses if use.action != IMPORT and (not is_copy or use.is_attribute or use.is_imported)
             ]
-            read.update(_key(use) for use in own_uses)
+            for use in own_uses:
+                path = use.path[:-1] if use.action == CALL else use.path
+                paths[_key(use)].update([] if use.action in (ASSIGN, UPDATE) else [(path, use.is_command)])
             handled.update((_key(use), use.path, use.action) for use in own_uses)
             handled.update(_taken_over(uses) if is_copy or origin == "call" else ())
             # A module matters as a whole only if it is passed on. The closure leads to a decorated function.
@@ -171,7 +247,7 @@ def _follow(call: Any, pickler: ImportedObjectsMixin, libraries: set[str | None]
                 ((value.__closure__, vars(value)), origin),
                 (value.__defaults__, origin if is_copy else "module"),
             ]
-    return read, handled
+    return paths | {key: paths[key] | {_WHOLE_OBJECT} for key in contained | (reached - paths.keys())}, handled
 
 
 def _taken_over(uses: list[Use]) -> set[Any]:

@@ -52,9 +52,15 @@ class Use:
     is_attribute: bool
     #: Whether the function has its own import statement for the first name of the expression.
     is_imported: bool
+    #: Whether the expression calls a method, and drops its result.
+    is_command: bool = False
+    #: Whether each pass of a `for` loop around the frame's current line performs the statement, with a computed value.
+    is_in_running_loop: bool = False
 
 
-def find_uses(file: str, first_line: int, variables: Scope, frame: Scope | None = None) -> Iterator[Use]:
+def find_uses(
+    file: str, first_line: int, variables: Scope, frame: Scope | None = None, *, current_line: int = 0
+) -> Iterator[Use]:
     """Yield a function's uses. Given the local variables of its `frame`, omit the functions that it defines."""
     nodes = list(_trees_by_line("".join(linecache.getlines(file)))[first_line])
     for index, node in enumerate(nodes):
@@ -65,6 +71,10 @@ def find_uses(file: str, first_line: int, variables: Scope, frame: Scope | None 
     local_names -= {name for node in nodes if isinstance(node, ast.Global) for name in node.names}
     imports = dict(_imports(nodes, package=variables.get("__package__")))
     actions = dict(_actions(nodes))
+    dropped = [node.value for node in nodes if isinstance(node, ast.Expr)]
+    dropped += [node.context_expr for node in nodes if isinstance(node, ast.withitem) and not node.optional_vars]
+    commands = {node.func for node in dropped if isinstance(node, ast.Call)}
+    loop_lines = _lines_of_loops(nodes, around=current_line)
     for scope, name in imports.values():
         yield Use(
             scope, name, scope.get(name), path=(), action=IMPORT, place=file, is_attribute=False, is_imported=True
@@ -81,7 +91,12 @@ def find_uses(file: str, first_line: int, variables: Scope, frame: Scope | None 
             name = path.pop(0)
         if name in scope:
             action = actions.get(node, READ if isinstance(node.ctx, ast.Load) else ASSIGN)
-            flags = {"is_attribute": scope is not first_scope, "is_imported": root in imports}
+            flags = {
+                "is_attribute": scope is not first_scope,
+                "is_imported": root in imports,
+                "is_command": node in commands and bool(path),
+                "is_in_running_loop": node.lineno in loop_lines,
+            }
             yield Use(scope, name, scope[name], path=tuple(path), action=action, place=f"{file}:{node.lineno}", **flags)
 
 
@@ -95,6 +110,13 @@ def _trees_by_line(source: str) -> dict[int, list[ast.AST]]:
         for node in (node for node in ast.walk(trees[TOP_LEVEL][0]) if isinstance(node, _FUNCTIONS)):
             trees[min(part.lineno for part in [node, *getattr(node, "decorator_list", ())])].append(node)
     return trees
+
+
+def _lines_of_loops(nodes: list[ast.AST], *, around: int) -> set[int]:
+    """Return the lines of the `for` loops around a line that assign or compute a value, other than a constant."""
+    loops = [node for node in nodes if isinstance(node, ast.For) and node.lineno <= around <= (node.end_lineno or 0)]
+    values = [(statement.lineno, getattr(statement, "value", None)) for loop in loops for statement in loop.body]
+    return {line for line, value in values if value is not None and not isinstance(value, ast.Constant)}
 
 
 def _split(node: ast.expr) -> list[str]:

@@ -38,6 +38,7 @@ def execute(monkeypatch, tmp_path):
 
     monkeypatch.setattr(raylaunch._context, "_context", None)
     monkeypatch.setattr(current, "driver_calls", set())
+    monkeypatch.setattr(current, "has_driver_trained", False)
     monkeypatch.setattr(runner, "connect", connect)
     monkeypatch.setenv("RAYLAUNCH_ALLOW", "")
     return execute
@@ -79,3 +80,31 @@ def test_a_value_from_the_drivers_context_is_refused(execute, text):
 def test_a_context_that_serves_only_the_driver_is_accepted(execute, text):
     with pytest.raises(AcceptedError):
         execute(text)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "value = get_context().rank" + USE,
+        "context = get_context()\nrank = context.rank\nvalue = 42 + rank" + USE,
+        "value = get_rank()" + USE,
+    ],
+)
+def test_a_later_run_is_refused_for_a_plain_value_of_the_context(execute, text):
+    current.has_driver_trained = True
+    with pytest.raises(raylaunch.ConfigError, match=r"get_context.*train\.py:\d+"):
+        execute(text)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "device = get_context().device\nvalue = torch.ones(1).to(device).item()" + USE,
+        "def score():\n    return torch.ones(1, device=get_context().device).item()\nvalue = score() / 2" + USE,
+    ],
+)
+def test_a_later_run_may_use_a_score_that_was_computed_on_the_drivers_device(execute, text, caplog):
+    current.has_driver_trained = True
+    with pytest.raises(AcceptedError):
+        execute("import torch\n" + text)
+    assert "'value'" in caplog.text

@@ -69,31 +69,114 @@ ACCEPTED = {
     "later_generation": "options.rate = 3\nlaunch(lambda: model.rate() + 1, generation=2)",
 }
 
-#: Runs each script in a fork, and loads its call in a second fork, which hasn't imported the project.
+PROJECT = """
+import collections, contextlib, dataclasses, types
+class Timer:
+    def __init__(self): self.seconds = {}
+    def add(self, name, seconds): self.seconds[name] = self.seconds.get(name, 0) + seconds
+    def summary(self): return str(self.seconds)
+    @contextlib.contextmanager
+    def measure(self, name):
+        yield
+        self.add(name, 1)
+@dataclasses.dataclass
+class Config:
+    rate: int = 1
+    def merge(self, **values): vars(self).update(values)
+class Node(dict):
+    __getattr__ = dict.__getitem__
+    def merge(self, **values): self.update(values)
+timer, config, node = Timer(), Config(), Node(solver=Node(rate=1))
+cfg = types.SimpleNamespace(rate=1, best=None, solver=types.SimpleNamespace(rate=1))
+table, counts, history, RATE, RUNS = {"rate": 1}, collections.Counter(), [], 1, 0
+def set_rate(rate): cfg.rate = rate
+def build(given): return given.rate
+"""
+#: A driver makes two runs. Each entry has its statements before and after a run, and the body of a module's function.
+#: The rate of the first run is the default.
+CORRECT_DRIVERS = {
+    "timer_is_written": ("", "timer.add('run', 1)", "timer.seconds['step'] = 1"),
+    "timer_is_called": ("", "timer.add('run', 1)", "timer.add('step', 1)"),
+    "timer_is_entered": ("", "timer.add('run', 1)", "with timer.measure('step'): pass"),
+    "timer_is_shown": ("", "timer.add('run', 1)", "print(timer.summary(), timer.seconds)"),
+    "timer_is_passed_on": ("", "timer.add('run', 1)", "types.SimpleNamespace(timer=timer)"),
+    "timer_is_assigned_to": ("", "timer.seconds['run'] = rate", "timer.add('step', 1)"),
+    "timer_is_reset": ("timer.seconds.clear()", "timer.add('run', 1)", "timer.add('step', 1)"),
+    "counter": ("", "counts['runs'] += 1", "counts['steps'] += 1; print(counts['steps'])"),
+    "number": ("", "project.RUNS += 1", "project.RUNS += 1"),
+    "list_of_results": ("", "history.append(rate)", "history.extend([1])"),
+    "other_attribute": ("", "cfg.best = rate", "assert cfg.rate == cfg.solver.rate"),
+    "other_key": ("", "table['best'] = rate", "assert table['rate']"),
+    "constant_default": ("cfg.rate = 1", "", "assert cfg.rate"),
+    "records_before_and_after": ("project.RUNS = rate - 1", "history.append(rate)", "print(len(history))"),
+    "timer_in_a_local_variable": ("", "timer.add('run', 1)", "mine = timer; mine.add('step', 1)"),
+    "timer_as_a_default": ("", "timer.add('run', 1)", "(lambda clock=timer: clock.add('step', 1))()"),
+    "loop_sets_another_attribute": ("cfg.best = rate - 1 or None", "", "assert build(cfg.solver)"),
+    "restored": ("", "cfg.solver.rate += 1; cfg.solver.rate -= 1", "assert cfg.rate"),
+}
+#: Each entry has the statement that sets the rate, the expression that reads it, and the first run that is refused.
+SWEEPS = {
+    "assignment": ("cfg.rate = rate", "cfg.rate", 0),
+    "assignment_to_a_part": ("cfg.solver.rate = rate", "build(cfg.solver)", 0),
+    "assignment_to_a_key": ("table['rate'] = rate", "table.get('rate')", 0),
+    "assignment_to_a_module": ("project.RATE = rate", "project.RATE", 0),
+    "assignment_to_a_class": ("Config.rate = rate", "Config.rate", 0),
+    "assignment_by_setattr": ("setattr(config, 'rate', rate)", "build(config)", 0),
+    "condition": ("if rate: cfg.rate = rate", "build(cfg)", 1),
+    "setter_of_the_module": ("set_rate(rate)", "cfg.rate", 1),
+    "update": ("table.update(rate=rate)", "dict(**table)['rate']", 1),
+    "update_and_computed_key": ("table.update(rate=rate)", "[table[key] for key in ['rate']][0]", 1),
+    "update_and_joined_key": ("table.update(rate=rate)", "table['ra' + str() + 'te']", 1),
+    "own_method": ("config.merge(rate=rate)", "config.rate", 1),
+    "method_of_a_mapping": ("node.merge(solver=Node(rate=rate))", "(lambda given: given.solver.rate)(node)", 1),
+    "helper": ("(lambda target: target.merge(rate=rate))(config)", "build(config)", 1),
+    "local_variable": ("set_rate(rate)", "(mine := cfg) and mine.rate", 1),
+    "replaced_object": ("project.config = Config(rate)", "project.config.rate", 0),
+    "decay": ("cfg.solver.rate *= rate", "cfg.solver.rate", 0),
+    "modules_change_it_too": ("set_rate(rate)", "setattr(cfg, 'best', 0) or cfg.rate", 1),
+}
+#: Nothing tells this sweep from "timer_is_passed_on".
+DOUBTFUL_SWEEP = ("config.merge(rate=rate)", "", "build(config)")
+DRIVER = """
+import project, {name}_engine as engine
+from __main__ import launch
+from project import *
+for rate in (1, 2):
+    {before}
+    launch(engine.train)
+    {after}
+"""
+ENGINE = "import project\nfrom project import *\ndef train():\n    {body}\n    return 'trained'\n"
+
+#: Runs each script in a fork, and loads each call in another fork, which hasn't imported the project.
 RUNNER = """
 import io, json, multiprocessing, os, sys, warnings
 from raylaunch._internal.core.pickling import pickled_call, serialization
+from raylaunch._internal.core.rank import current
 from raylaunch._internal.options.run_options import Options
 
 def launch(function, generation=1):
     calls.append((serialization.pack(Options(function, isolation="process")).data, generation))
+    current.has_driver_trained = True
 
 def drive(name):
     sys.stdout = sys.stderr
     __import__(f"{name}_script")
-    return calls[0]
+    return calls
 
 def load(data, generation):
     os.environ.update(RANK="1", RAYLAUNCH_GENERATION=str(generation))
-    warnings.simplefilter("error")
+    sys.stdout = sys.stderr
     try:
-        return pickled_call.load(io.BytesIO(data))[0]()
+        with warnings.catch_warnings(record=True) as caught:
+            value = pickled_call.load(io.BytesIO(data))[0]()
+        return f"{value} with a warning: {caught[0].message}" if caught else value
     except pickled_call.PayloadError as error:
         return str(error)
 
 calls = []
 with multiprocessing.get_context("fork").Pool(1, maxtasksperchild=1) as pool:
-    print(json.dumps({name: pool.apply(load, pool.apply(drive, (name,))) for name in sys.argv[1:]}))
+    print(json.dumps({name: pool.starmap(load, pool.apply(drive, (name,)), 1) for name in sys.argv[1:]}))
 """
 
 
@@ -102,17 +185,45 @@ def outcomes(tmp_path_factory):
     folder = tmp_path_factory.mktemp("project")
     scripts = {name: script for name, (script, _) in REFUSED.items()} | ACCEPTED
     files = {f"{name}_script": HEAD + script for name, script in scripts.items()}
-    for name, text in {**files, "settings": SETTINGS, "model": MODEL, "devices": DEVICE}.items():
+    sweeps = {name: (change, "", f"rate = {read}") for name, (change, read, _) in SWEEPS.items()}
+    drivers = {f"twice_{name}": parts for name, parts in (CORRECT_DRIVERS | sweeps | {"doubt": DOUBTFUL_SWEEP}).items()}
+    for name, (before, after, body) in drivers.items():
+        files[f"{name}_script"] = DRIVER.format(name=name, before=before, after=after)
+        files[f"{name}_engine"] = ENGINE.format(body=body)
+    for name, text in {**files, "settings": SETTINGS, "model": MODEL, "devices": DEVICE, "project": PROJECT}.items():
         (folder / f"{name}.py").write_text(text)
-    return json.loads(subprocess.check_output([sys.executable, "-c", RUNNER, *scripts], cwd=folder))
+    return json.loads(subprocess.check_output([sys.executable, "-c", RUNNER, *scripts, *drivers], cwd=folder))
 
 
 @pytest.mark.parametrize("name", REFUSED)
 def test_a_change_that_the_modules_would_miss_is_refused(outcomes, name):
-    assert f"{REFUSED[name][1]!r} of the module" in str(outcomes[name])
-    assert ".py:" in outcomes[name]
+    assert f"{REFUSED[name][1]!r} of the module" in outcomes[name][0]
+    assert outcomes[name][0].startswith("train_fn is refused")
+    assert ".py:" in outcomes[name][0]
 
 
 @pytest.mark.parametrize("name", ACCEPTED)
 def test_a_correct_script_runs_without_a_warning(outcomes, name):
-    assert outcomes[name] == 2
+    assert outcomes[name] == [2]
+
+
+@pytest.mark.parametrize("name", CORRECT_DRIVERS)
+def test_a_drivers_own_records_do_not_end_its_second_run(outcomes, name):
+    first, second = outcomes[f"twice_{name}"]
+    assert first == "trained"
+    assert second.startswith("trained")
+
+
+@pytest.mark.parametrize("name", ["timer_is_written", "counter", "other_attribute"])
+def test_a_change_that_the_ranks_do_not_read_needs_no_warning(outcomes, name):
+    assert outcomes[f"twice_{name}"] == ["trained", "trained"]
+
+
+@pytest.mark.parametrize("name", SWEEPS)
+def test_a_sweep_never_trains_with_the_default_instead_of_its_value(outcomes, name):
+    is_refused = [outcome.startswith("train_fn is refused") for outcome in outcomes[f"twice_{name}"]]
+    assert is_refused == [SWEEPS[name][2] == 0, True]
+
+
+def test_a_doubtful_change_is_named_in_a_warning(outcomes):
+    assert outcomes["twice_doubt"][1].startswith("trained with a warning: 'config' of the module project")
