@@ -5,7 +5,7 @@ on a copy of the cluster's resources. The attempts answer three questions:
 
 1. On which nodes does the request lack resources that this run's growth could take?
 2. Which of this run's growth groups would make the request fit?
-3. If several runs wait for their minimum sizes, which run could train, and whose workers does that run need?
+3. If several runs wait for their minimum sizes, which runs could train, and whose workers do they need?
 
 `placement.survey` reads the input from Ray, and `coordinator/decisions/sharing.py` decides what follows from the
 answers. The functions are pure, so the drivers of all runs agree without talking to each other.
@@ -92,12 +92,19 @@ def assess(
     suitable_nodes = set(own_counts if own_counts and spec.placement_strategy == "STRICT_PACK" else capacities)
     own_request = next((request for request in requests if request.run == spec.run_id), None)
     requests = [request for request in requests if not request.is_optional]
+    total_beside_minimum = changed(total, taken=[bundle for bundle in own_bundles if not bundle.growth_group])
     listed = []
+    younger_runs: set[str] = set()
+    fits_later = False
+    stalls_others = False
     if own_request is None or own_request.is_optional:
-        # A request that needs the run's minimum can't start before the run ends.
-        total = changed(total, taken=[bundle for bundle in own_bundles if not bundle.growth_group])
-    elif blocked_run := _blocked_run(own_request, requests, reservations, free):
-        listed.append(blocked_run)
+        total = total_beside_minimum  # A request that needs the run's minimum can't start before the run ends.
+    elif own_bundles or own_request.is_rescheduling:
+        listed = _blocked_runs(own_request, requests, reservations, free)
+        younger_runs = {request.name for request in requests[requests.index(own_request) + 1 :] if request.run}
+        fits_later = fits(own_request, total_beside_minimum)
+        _, unwanted = _place(own_request, free)
+        stalls_others = any(fits(request, unwanted) for request in requests if request is not own_request)
 
     # Ray 2.60 places no new group before the lost bundles of the run's minimum group (ray#65970).
     repair: list[Reservation] = []
@@ -128,7 +135,11 @@ def assess(
     nodes_for_growth = {node for node in suitable_nodes if own_counts[node] < capacities.get(node, 0)}
     blocks_growth = bool(contested_nodes) and nodes_for_growth <= contested_nodes
     return OthersWaiting(
-        waiting=blocks_growth, requests=tuple(listed), nodes=() if blocks_growth else tuple(sorted(contested_nodes))
+        waiting=blocks_growth,
+        requests=tuple(replace(request, is_younger=request.name in younger_runs) for request in listed),
+        nodes=() if blocks_growth else tuple(sorted(contested_nodes)),
+        fits_later=fits_later,
+        stalls_others=stalls_others,
     )
 
 
@@ -171,10 +182,15 @@ def _count_earlier_lenders(run_id: str, request: Request, reservations: Sequence
     return sum(fits(request, changed(free, released=bundles)) for bundles in borrowed_by_run.values())
 
 
-def _blocked_run(
+def _blocked_runs(
     own_request: Request, requests: Sequence[Request], reservations: Sequence[Reservation], free: Resources
-) -> WaitingRequest | None:
-    """Find the oldest waiting run that could train, and return its request if it needs this waiting run's workers."""
+) -> list[WaitingRequest]:
+    """Return the waiting runs that could train, but only if this waiting run released its workers.
+
+    The search ends at the oldest run that could train and that holds workers, so two such runs never both release. It
+    goes on past a run without workers, because the coordinators may keep their workers from that run.
+    """
+    blocked = []
     waiting_runs = [request for request in requests if request.run]
     held = {request.run: [bundle for bundle in reservations if bundle.run == request.run] for request in waiting_runs}
     for request in waiting_runs:
@@ -187,9 +203,10 @@ def _blocked_run(
         # Ray 2.60 places no new group while it is retrying the lost bundles of another group (ray#65970).
         blocks_queue = own_request.is_rescheduling and not request.is_rescheduling
         if blocks_queue or any(bundle.run == own_request.run for bundle in needed):
-            return WaitingRequest(name=request.name, needs_all=True, holds_workers=bool(held[request.run]))
-        break
-    return None
+            blocked.append(WaitingRequest(name=request.name, needs_all=True, holds_workers=bool(held[request.run])))
+        if held[request.run]:
+            break
+    return blocked
 
 
 def _smallest_release(request: Request, choices: list[list[Reservation]], free: Resources) -> list[Reservation] | None:

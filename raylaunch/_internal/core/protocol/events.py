@@ -249,6 +249,8 @@ class WaitingRequest:
     needs_all: bool = False
     #: Whether that run holds workers while it waits.
     holds_workers: bool = False
+    #: Whether the request comes from a run that Ray has queued after this run, which waits too.
+    is_younger: bool = False
 
 
 @dataclass(kw_only=True)
@@ -260,6 +262,11 @@ class OthersWaiting(Event):
     requests: tuple[WaitingRequest, ...] = ()
     #: If `waiting` is false, the nodes for which requests wait.
     nodes: tuple[str, ...] = ()
+    #: Whether this run waits too, and the bundles that it lacks would fit after all other jobs have ended.
+    fits_later: bool = False
+    #: Whether this run waits too, and another request fits into free resources that this run doesn't need. Ray 2.60
+    #: places no new group while it is retrying the lost bundles of a group (ray#65970).
+    stalls_others: bool = False
 
 
 class Growth(str, enum.Enum):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -143,6 +144,44 @@ def test_a_waiting_run_does_not_risk_its_only_copy_for_a_queued_run(checkpoint, 
     scenario.send(e.OthersWaiting, True, (e.WaitingRequest(name="run queued", needs_all=True),))
     scenario.wait(70)
     assert bool(reserved_nodes(scenario)) == remaining
+
+
+NEWCOMER = e.WaitingRequest(name="run new", needs_all=True, is_younger=True)
+
+
+def damaged(*requests: e.WaitingRequest, fits: bool = True, growth=e.Growth.BY_HAND, stalls=False, **spec) -> Scenario:
+    """Return a run that has lost the node b, and that holds the node a while the requests wait."""
+    scenario = Scenario(2, **spec).run("a", "b")
+    scenario.send(e.NodeLost, "b")
+    scenario.send(e.ClusterMeasured, 2, fits, growth)
+    scenario.send(e.OthersWaiting, True, requests, fits_later=fits, stalls_others=stalls)
+    return scenario
+
+
+@pytest.mark.parametrize("placement", ["auto", None])
+def test_an_older_run_keeps_its_workers_for_as_long_as_its_neighbor_trains(placement):
+    scenario = damaged(NEWCOMER, timeouts={"placement": placement})
+    scenario.wait(3600)
+    assert "a" in reserved_nodes(scenario)
+
+
+@pytest.mark.parametrize(
+    ("requests", "facts", "seconds"),
+    [
+        pytest.param([NEWCOMER], {"fits": False}, 60, id="the cluster is too small"),
+        pytest.param([NEWCOMER], {"fits": False, "growth": e.Growth.MANAGED}, 540, id="the autoscaler adds nothing"),
+        pytest.param([replace(NEWCOMER, is_younger=False)], {}, 60, id="the other run is older"),
+        pytest.param([NEWCOMER, replace(NEWCOMER, name="run 2", holds_workers=True)], {}, 5, id="a damaged run"),
+        pytest.param([NEWCOMER], {"stalls": True}, 540, id="only Ray's queue is in the way"),
+        pytest.param([NEWCOMER, e.WaitingRequest(name="their-job")], {}, 540, id="a job that is no run"),
+    ],
+)
+def test_when_a_damaged_run_releases_its_workers(requests, facts, seconds):
+    scenario = damaged(*requests, **facts)
+    scenario.wait(seconds - 1)
+    assert "a" in reserved_nodes(scenario)
+    scenario.wait(4)
+    assert not reserved_nodes(scenario)
 
 
 @pytest.mark.parametrize(("asks", "is_ready"), [(False, False), (True, False), (True, True)])

@@ -92,3 +92,50 @@ def test_a_bundle_cannot_span_nodes(bundles, nodes, expected):
     free = {node: {"CPU": cpus} for node, cpus in zip("ab", nodes, strict=True)}
     shapes = [Shape(resources={"CPU": cpus}, count=1, nodes=frozenset(free)) for cpus in bundles]
     assert fits(job(*shapes), free) == expected
+
+
+def waiting_runs(*runs: tuple[str, str, int], nodes: str, for_damaged: str = "abc") -> dict[str, OthersWaiting]:
+    """Return each run's estimate. The runs are in Ray's order, each with its id, its nodes and its missing nodes.
+
+    A neighbor trains on the node c.
+    """
+    whole_node = {"CPU": 1, "GPU": 4}
+    total = {node: TOTAL[node] for node in nodes}
+    reservations = [Reservation(node=node, resources=whole_node, run=run) for run, held, _ in runs for node in held]
+    reservations += [Reservation(node=node, resources=whole_node) for node in nodes if node == "c"]
+    requests = [
+        Request(
+            name=run,
+            run=run,
+            shapes=(gpus(4, count=count, on=for_damaged if held else nodes),),
+            is_rescheduling=bool(held),
+        )
+        for run, held, count in runs
+    ]
+    facts = {"reservations": reservations, "total": total, "free": changed(total, taken=reservations)}
+    return {
+        run: assess(make_spec(run_id=run, use_gpu=True), requests, capacities={}, used_groups=[], **facts)
+        for run, _, _ in runs
+    }
+
+
+@pytest.mark.parametrize(("nodes", "fits_later"), [("ac", True), ("a", False)])
+def test_a_damaged_run_learns_whether_it_could_train_again_and_who_came_later(nodes, fits_later):
+    others = waiting_runs(("early", "", 1), ("damaged", "a", 1), ("late", "", 1), nodes=nodes)["damaged"]
+    assert {request.name: request.is_younger for request in others.requests} == {"early": False, "late": True}
+    assert (others.fits_later, others.stalls_others) == (fits_later, False)
+
+
+@pytest.mark.parametrize(("usable", "stalls"), [("ac", True), ("abc", False)])
+def test_a_damaged_run_stalls_another_run_only_if_it_has_no_use_for_the_free_node(usable, stalls):
+    estimates = waiting_runs(("damaged", "a", 2), ("late", "", 1), nodes="abc", for_damaged=usable)
+    assert estimates["damaged"].stalls_others == stalls
+
+
+@pytest.mark.parametrize("position", range(3))
+def test_a_queued_run_does_not_hide_that_two_damaged_runs_block_each_other(position):
+    runs = [("older", "a", 1), ("younger", "b", 1)]
+    runs.insert(position, ("queued", "", 1))
+    estimates = waiting_runs(*runs, nodes="abc")
+    releasing = [run for run, others in estimates.items() if any(each.holds_workers for each in others.requests)]
+    assert releasing == ["younger"]

@@ -319,10 +319,11 @@ def _wait_for_capacity(state: CoordinatorState) -> None:
             renew_after = state.spec.placement_seconds * fraction
         else:
             renew_after = rendezvous.queued_seconds + (timeout - rendezvous.queued_seconds) * fraction
-        if elapsed >= renew_after:
+        if elapsed < renew_after:
+            state.output.wake_at(state.now + renew_after - elapsed)
+        elif math.isfinite(timeout) or not sharing.is_first_in_line(state):
             _renew_placement_groups(state, f"no capacity after {elapsed:.0f} s")
             return
-        state.output.wake_at(state.now + renew_after - elapsed)
 
     if math.isfinite(timeout):
         state.output.wake_at(state.now + timeout - elapsed)

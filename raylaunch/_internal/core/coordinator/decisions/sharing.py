@@ -8,6 +8,7 @@ resources, and which resources each request needs. There are four responses:
 - A training run gives back other growth groups to a request that has waited for a minute. This is a planned change,
   and happens only if no step is lost.
 - A run that is below its minimum size releases all of its workers if another run can then train (see `formation.py`).
+  But a run that could train again keeps its workers from a *newcomer*, which is a younger run without workers.
 
 Resources that become free may only be in a pause, such as between two trials of a sweep. So a new bundle has a
 *probation*, during which the run holds the bundle without using it. After each giving back, the run waits twice as long
@@ -22,6 +23,7 @@ from raylaunch._internal.core.coordinator.cluster_state import BundleKey, Bundle
 from raylaunch._internal.core.coordinator.ranks import snapshot_holders
 from raylaunch._internal.core.coordinator.state import CoordinatorState
 from raylaunch._internal.core.protocol.commands import Level
+from raylaunch._internal.core.protocol.events import Growth
 
 #: A request must wait this long before a run releases resources, because a shorter wait isn't worth a restart.
 PATIENCE_SECONDS = 60.0
@@ -46,12 +48,30 @@ def poll_blocked_run(state: CoordinatorState) -> str | None:
     saved = state.run.progress.steps.saved()
     is_only_in_memory = saved is not None and saved.checkpoint_step is None
     for wait in state.placement.waits(state.now, with_lapsed=False):
+        is_newcomer = wait.request.is_younger and not wait.request.holds_workers
+        if is_newcomer and _could_train_again(state):
+            continue
         # The run may continue on other nodes, so only a deadlock justifies the risk of losing all of its steps.
         if wait.request.needs_all and (wait.request.holds_workers or not is_only_in_memory):
             patience = DEADLOCK_SECONDS if wait.request.holds_workers else PATIENCE_SECONDS
             if _poll_time(state, max(wait.since, state.rendezvous.shortage_began_at) + patience):
                 return wait.request.name
     return None
+
+
+def is_first_in_line(state: CoordinatorState) -> bool:
+    """Return whether a release of this waiting run's workers would only let younger runs overtake the run."""
+    others = state.placement.others
+    are_all_younger = bool(others.requests) and all(request.is_younger for request in others.requests)
+    return are_all_younger and others.fits_later and _could_train_again(state) and not others.stalls_others
+
+
+def _could_train_again(state: CoordinatorState) -> bool:
+    """Return whether the run holds workers, and gets the others when other jobs end or an autoscaler adds nodes."""
+    capacity = state.placement.capacity
+    if capacity is None or not state.cluster.reserved:
+        return False
+    return capacity.growth is Growth.MANAGED or (capacity.enough and state.placement.others.fits_later)
 
 
 def poll_handover(state: CoordinatorState) -> bool:
