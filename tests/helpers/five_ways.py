@@ -31,7 +31,6 @@ import raylaunch
 from raylaunch._internal.core.coordinator.run import Run
 from raylaunch._internal.core.rank.current import step_loop
 from tests.helpers import forked_ranks
-from tests.helpers.trainings import die
 
 #: The share of a program's updates after which it is interrupted.
 INTERRUPTED_AT = 0.6
@@ -54,7 +53,7 @@ class Way(enum.Enum):
 
 @dataclass(frozen=True)
 class Job:
-    """What a program learns from its command line and its surroundings."""
+    """The command line and the surroundings of a program."""
 
     #: An absolute path, which is the same in all jobs of one training.
     checkpoints: Path
@@ -249,7 +248,7 @@ def _rank(
         nonlocal updates
         updates += 1
         if updates == killed_at and context.rank == context.world_size - 1:
-            die()
+            os.kill(os.getpid(), signal.SIGKILL)
         if updates == stopped_at:  # The agent writes these fields after Slurm's SIGTERM.
             page = step_loop(context._control_page).page
             page.leaves = page.stops_run = page.is_terminating = 1

@@ -198,6 +198,20 @@ def curriculum(job):
     return model.module.state_dict()
 
 
+def active_learning(job):
+    """The labeled indices depend on the model, so their list is an entry."""
+    model, optimizer, entries = set_up()
+    inputs, targets = parts.table()
+    labeled = list(range(16))
+    with raylaunch.State({**entries, "labeled": labeled}, path=job.checkpoints, overhead=job.overhead) as state:
+        loader = state.loader(Subset(TensorDataset(inputs, targets), labeled), global_batch_size=BATCH)
+        for _ in state.epochs(4):
+            train_epoch(model, optimizer, loader)
+            least_certain_first = model.module(inputs).detach().abs().flatten().argsort().tolist()
+            labeled.extend([index for index in least_certain_first if index not in labeled][:BATCH])
+    return model.module.state_dict()
+
+
 def hard_example_mining(job):
     model, optimizer, entries = set_up()
     inputs, targets = parts.table()

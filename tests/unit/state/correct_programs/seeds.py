@@ -164,6 +164,21 @@ def batch_size_for_each_rank(job):
     return fit(job, network(), samples(), global_batch_size=4 * dist.get_world_size())
 
 
+def ddp_only_with_several_ranks(job):
+    """The wrapper and the loader's workers depend on the allocation."""
+    torch.manual_seed(0)
+    plain_model = network()
+    is_distributed = dist.get_world_size() > 1
+    model = DistributedDataParallel(plain_model) if is_distributed else plain_model
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.02)
+    entries = {"model": model, "optimizer": optimizer}
+    with raylaunch.State(entries, path=job.checkpoints, overhead=job.overhead) as state:
+        loader = state.loader(samples(), global_batch_size=BATCH, num_workers=0 if is_distributed else 1)
+        for _ in state.epochs(3):
+            train_epoch(model, optimizer, loader)
+    return plain_model.state_dict()
+
+
 @dataclasses.dataclass
 class Configuration:
     output_dir: str
