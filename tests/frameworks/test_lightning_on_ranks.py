@@ -239,6 +239,34 @@ def test_a_program_that_sets_the_accumulation_is_refused_at_another_size(cluster
     assert "accumulate_grad_batches=2" in str(error)
 
 
+@pytest.mark.parametrize("replaced_at", [1, 7])
+def test_optimizers_that_are_replaced_late_fix_the_size(cluster, tmp_path, replaced_at):
+    def run(max_steps):
+        from lightning.pytorch.callbacks import LambdaCallback
+
+        def replace_optimizers(trainer, *_):
+            if trainer.global_step == replaced_at:
+                trainer.strategy.setup_optimizers(trainer)
+
+        callbacks = [LambdaCallback(on_train_batch_end=replace_optimizers)]
+        return train("Resizable", tmp_path, callbacks=callbacks, max_steps=max_steps, max_epochs=9)
+
+    cluster.elastic = True
+    (outcome,) = cluster.run("a", run, 10)
+    if replaced_at == 1:
+        assert "fixed size" in str(outcome)
+        return
+    assert isinstance(outcome, dict), outcome
+    assert "needs_fixed_size" in [event.action for event in cluster.events]
+
+    cluster.generation = 0  # A requeued job keeps the fallback, and so the size.
+    for file in tmp_path.glob("store-*"):
+        file.unlink()
+    (outcome,) = cluster.run("a", run, 12)
+    assert isinstance(outcome, dict), outcome
+    assert "needs_fixed_size" in [event.action for event in cluster.events]
+
+
 def test_ranks_that_would_train_alone_are_refused(cluster, tmp_path):
     error = next(filter(None, cluster.run("aa", train, "Model", tmp_path, devices=1)))
     assert type(error) is raylaunch.StateError

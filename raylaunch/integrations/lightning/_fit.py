@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from raylaunch._client import can_resize
+from raylaunch._client import Client, StateAction, can_resize
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations import _calls
@@ -56,6 +56,8 @@ from raylaunch.state._data.samples import without_changed_parts
 from raylaunch.state._driven import DrivenState
 from raylaunch.state._entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
 from raylaunch.state._entries.settings import read_settings
+from raylaunch.state._loop.saving import FIRST_STEPS
+from raylaunch.state._run_link import is_new_run
 from raylaunch.state._seeds import Seed, read_seed, with_seed
 
 if TYPE_CHECKING:
@@ -542,7 +544,11 @@ class FitHandler:
         has_progress = self._state is not None
         _calls.begin_fallback(self._path, has_resumed=has_progress or index is not None)
         self._abort_state()
-        if can_resize():
+        is_first_start = is_new_run() and index is None and self._saved_state is None
+        is_late = not is_first_start or (has_progress and self._trainer.global_step > FIRST_STEPS)
+        if can_resize() and is_late and "resize" not in self._state_options["ignore_warnings"]:
+            Client().announce(StateAction.NEEDS_FIXED_SIZE)
+        elif can_resize():
             refuse_mistake(
                 "resize",
                 f"Snapshots can't keep the global batch at another world size, because {reason}. Give the run a fixed"
