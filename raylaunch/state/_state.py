@@ -730,7 +730,7 @@ class State:
         Raises:
             PlannedExit: The rank must exit for a planned change or a stop. The state has been saved.
             StateError: `total` isn't a non-negative integer; the State is closed, already has a loop, has no loader or
-                starts at a `first_step`; or an epoch didn't iterate over the loader. Or an entry can't be saved, or the
+                starts at a `first_step`; or the first epoch didn't use the loader. Or an entry can't be saved, or the
                 saved training run used `steps`.
             NotFiniteError: A trained tensor contains NaN or infinity.
             CheckpointError: The final checkpoint can't be written.

@@ -394,7 +394,7 @@ class BatchSource:
             length = min(length, before.order.length)
         position = replace(before, order=_with_length(self.order, length))
         epoch_order = EpochOrder(position, self.sampler)
-        if is_first_draw and EpochOrder(position, self.sampler).digest != epoch_order.digest:
+        if is_first_draw and not self._is_resumed and EpochOrder(position, self.sampler).digest != epoch_order.digest:
             raise StateError(
                 "the sampler has given two orders for the same epoch and seed, so a resume couldn't repeat its order."
                 " Its __iter__ must not depend on earlier calls: shuffle a copy of its lists, take the epoch from"

@@ -264,6 +264,47 @@ def test_a_late_save_without_a_path_only_warns(caplog):
     assert (state.step, ["no path" in message for message in said(caplog)]) == (20, [True])
 
 
+def test_a_later_epoch_may_skip_the_loader(tmp_path):
+    def run(skipped_epochs, *, pause_in=None):
+        with contextlib.suppress(raylaunch.PlannedExit), raylaunch.State({"seen": []}, path=tmp_path) as state:
+            loader = state.loader(range(2), 1)
+            for epoch in state.epochs(5):
+                state["seen"].append(0 if epoch in skipped_epochs else len(list(loader)))
+                if epoch == 1:
+                    state.save()
+                if epoch == pause_in:
+                    state.pause()
+            return state["seen"]
+
+    with pytest.raises(StateError, match="epoch 0 hasn't iterated"):
+        run([0])
+    assert run([2, 4], pause_in=2) is None
+    assert raylaunch.State.peek(tmp_path).step == 4
+    assert run([2, 4]) == [2, 2, 0, 2, 0]
+    assert run([]) == [2, 2, 0, 2, 0]
+
+
+def test_a_resume_does_not_test_the_sampler_again(tmp_path):
+    class Sampler:
+        draws = 0
+        varies = False
+
+        def __iter__(self):
+            self.draws += 1
+            return iter([self.draws % 2] if self.varies else [0])
+
+    def run(total, *, varies):
+        Sampler.varies = varies
+        with raylaunch.State({}, path=tmp_path) as state:
+            loader = state.loader(range(2), 1, sampler=Sampler())
+            return [len(list(loader)) for _ in state.epochs(total)]
+
+    with pytest.raises(StateError, match="two orders"):
+        run(1, varies=True)
+    assert run(1, varies=False) == [1]
+    assert run(2, varies=True) == [1]
+
+
 def test_a_restart_does_not_repeat_the_checks_of_the_first_start(cluster):
     def run():
         entries = new_entries()
