@@ -12,8 +12,8 @@ from typing import Any
 import ray.cloudpickle
 
 from raylaunch._internal.core.driver.console_logging import recent_output
+from raylaunch._internal.core.pickling import changed_objects
 from raylaunch._internal.core.protocol.commands import Finish, Outcome
-from raylaunch._internal.core.rank import current
 from raylaunch._internal.failures.endings import EndKind
 from raylaunch._internal.failures.errors import (
     PlacementTimeoutError,
@@ -27,7 +27,7 @@ from raylaunch._result import RunResult
 
 def build_result(finish: Finish, values: Sequence[Any], *, run_id: str, journal: str) -> RunResult:
     """Return the result of a successful run. `values` contains the return values in rank order."""
-    current.has_driver_trained = True
+    changed_objects.has_driver_trained = True
     return RunResult(
         values=tuple(values),
         run_id=run_id,
@@ -50,7 +50,7 @@ def build_error(
     """
     # A driver may catch the error, and go on with its sweep. A refused call must be refused again, however.
     is_refused = finish.root_cause is not None and finish.root_cause.ending.kind is EndKind.CANNOT_WORK
-    current.has_driver_trained |= finish.generation > 0 and not is_refused
+    changed_objects.has_driver_trained |= finish.generation > 0 and not is_refused
     if finish.outcome is Outcome.STOPPED:
         stop_class = RunPausedError if finish.is_paused else RunStoppedError
         return stop_class(finish.reason, run_id=run_id, journal=journal)

@@ -14,6 +14,7 @@ from types import CodeType
 
 import ray
 
+from raylaunch._internal.core.pickling import changed_objects
 from raylaunch._internal.core.rank import current
 from raylaunch._internal.core.system.env import JOB_DIRECTORY, RUNS_SCRIPT
 from raylaunch._internal.failures.errors import ConfigError
@@ -66,7 +67,8 @@ def refuse_drivers_context(sent_names: Collection[str], environ: Mapping[str, st
     if not current.driver_calls or "context" in environ.get(ALLOW, ""):
         return
     problem = _find_context_value(sent_names, through_calls=True)
-    if problem and (not current.has_driver_trained or _find_context_value(sent_names, through_calls=False)):
+    is_first_run = not changed_objects.has_driver_trained
+    if problem and (is_first_run or _find_context_value(sent_names, through_calls=False)):
         raise ConfigError(problem)
     if problem:
         logging.getLogger("raylaunch").warning(problem)

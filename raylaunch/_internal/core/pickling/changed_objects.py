@@ -39,7 +39,6 @@ from raylaunch._internal.core.pickling.variable_uses import (
     Use,
     find_uses,
 )
-from raylaunch._internal.core.rank import current
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.own_code import PYTHON, is_own_code, library_of
 
@@ -47,6 +46,9 @@ _LEAVES = CONSTANT_TYPES - {tuple}
 #: For the key of a variable, the paths through which the ranks' code takes values, each with `Use.is_command`.
 _Paths = dict[Any, set[tuple[tuple[str, ...], bool]]]
 _WHOLE_OBJECT = ((), False)
+#: Whether a run of this driver has got past the checks of its call. Nobody may be watching the driver's later runs, so
+#: only certain knowledge refuses them. `driver/outcome.py` sets this variable.
+has_driver_trained = False
 
 
 class Change(NamedTuple):
@@ -82,7 +84,7 @@ def find_changes(call: Any, pickler: ImportedObjectsMixin) -> Changes:
 def _describe_change(value: Any, uses: list[Use], *, paths: set[tuple[tuple[str, ...], bool]]) -> Change:
     """Combine the script's uses that may change a variable with the paths through which the ranks take its values."""
     full_hash = _fingerprint(value)
-    if not current.has_driver_trained:
+    if not has_driver_trained:
         assigned = [use for use in uses if use.is_in_running_loop and use.action in (ASSIGN, UPDATE)]
         taken = [path for path, is_command in paths if not is_command]
         swept = [use for use in assigned if any(_overlaps(use.path, path) for path in taken)]

@@ -27,9 +27,6 @@ shards: Any = None
 #: The main script's calls that have obtained a context outside a rank. Each is a stack that begins with the innermost
 #: frame. A frame has its code, its line, and whether it belongs to the script.
 driver_calls: set[tuple[tuple[CodeType, int, bool], ...]] = set()
-#: Whether a run of this driver has got past the checks of its call. Nobody may be watching the driver's later runs, so
-#: only certain knowledge refuses them.
-has_driver_trained = False
 #: A call through these packages is raylaunch's own, or belongs to a task or a test rather than to the main script.
 _OTHER_CALLERS = frozenset({"raylaunch", "ray", "_pytest"})
 

@@ -4,6 +4,7 @@ import pytest
 
 import raylaunch
 from raylaunch._internal.core.driver import runner
+from raylaunch._internal.core.pickling import changed_objects
 from raylaunch._internal.core.rank import current
 
 DEFINITIONS = """
@@ -38,7 +39,7 @@ def execute(monkeypatch, tmp_path):
 
     monkeypatch.setattr(raylaunch._context, "_context", None)
     monkeypatch.setattr(current, "driver_calls", set())
-    monkeypatch.setattr(current, "has_driver_trained", False)
+    monkeypatch.setattr(changed_objects, "has_driver_trained", False)
     monkeypatch.setattr(runner, "connect", connect)
     monkeypatch.setenv("RAYLAUNCH_ALLOW", "")
     return execute
@@ -91,7 +92,7 @@ def test_a_context_that_serves_only_the_driver_is_accepted(execute, text):
     ],
 )
 def test_a_later_run_is_refused_for_a_plain_value_of_the_context(execute, text):
-    current.has_driver_trained = True
+    changed_objects.has_driver_trained = True
     with pytest.raises(raylaunch.ConfigError, match=r"get_context.*train\.py:\d+"):
         execute(text)
 
@@ -104,7 +105,7 @@ def test_a_later_run_is_refused_for_a_plain_value_of_the_context(execute, text):
     ],
 )
 def test_a_later_run_may_use_a_score_that_was_computed_on_the_drivers_device(execute, text, caplog):
-    current.has_driver_trained = True
+    changed_objects.has_driver_trained = True
     with pytest.raises(AcceptedError):
         execute("import torch\n" + text)
     assert "'value'" in caplog.text

@@ -152,12 +152,12 @@ ENGINE = "import project\nfrom project import *\ndef train():\n    {body}\n    r
 RUNNER = """
 import io, json, multiprocessing, os, sys, warnings
 from raylaunch._internal.core.pickling import pickled_call, serialization
-from raylaunch._internal.core.rank import current
+from raylaunch._internal.core.pickling import changed_objects
 from raylaunch._internal.options.run_options import Options
 
 def launch(function, generation=1):
     calls.append((serialization.pack(Options(function, isolation="process")).data, generation))
-    current.has_driver_trained = True
+    changed_objects.has_driver_trained = True
 
 def drive(name):
     sys.stdout = sys.stderr
