@@ -554,6 +554,7 @@ def test_an_inner_optimizer_hides_no_mistake(tmp_path, caplog, mistake, is_ignor
             model(torch.ones(4)).sum().backward()
             if mistake != "gradients":
                 optimizer.step()
+                objects["scheduler"].step()
     except StateError as error:
         errors.append(str(error))
     names_mistake = [f'ignore_warnings=["{mistake}"]' in message for message in [*errors, *said(caplog)]]
