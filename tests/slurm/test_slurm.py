@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import sys
 from pathlib import Path
@@ -14,26 +13,10 @@ from tests.helpers import counted_steps
 from tests.helpers.counted_steps import Progress
 from tests.helpers.harness import eventually
 from tests.helpers.several_hosts import AS_NOBODY
-from tests.slurm.real_slurm import FREEZER, LOGIN, NODES, Job, Slurm
+from tests.slurm.real_slurm import LOGIN, NODES, Job, Slurm
 
 PROGRAM = counted_steps.__file__
 EXAMPLE = Path(__file__).parents[2] / "examples" / "slurm.sh"
-
-
-@pytest.fixture
-def slurm(request, tmp_path):
-    """Start Slurm with the process tracker that the test's parameter names, by default `linuxproc`."""
-    tracker = getattr(request, "param", "linuxproc")
-    if os.geteuid():
-        pytest.skip("network namespaces need root")
-    if tracker == "cgroup" and not os.access(FREEZER, os.W_OK):
-        pytest.skip("proctrack/cgroup needs the freezer of cgroups v1 here")
-    slurm = Slurm(tmp_path, tracker)
-    try:
-        slurm.start()
-        yield slurm
-    finally:
-        slurm.stop()
 
 
 def example_with(program: str) -> str:
