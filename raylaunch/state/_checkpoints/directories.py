@@ -87,6 +87,8 @@ class DirectoryManager:
         self._has_seen_checkpoint = False
         #: The name of this run, or "" until the path has been surveyed.
         self._run = ""
+        #: Whether this restart has seen no trace of an earlier generation yet, as on an unmounted file system.
+        self._may_be_unmounted = False
         #: The notes in the path itself, at the last listing.
         self._loose_notes: frozenset[Note] = frozenset()
         #: The kinds of the checkpoints that `checkpoints` has listed, except the user's copies.
@@ -223,8 +225,11 @@ class DirectoryManager:
 
     def make_room(self, latest: CheckpointId) -> bool:
         """Delete one checkpoint that a newer one supersedes, and return whether that has succeeded."""
-        candidates = {directory.name: directory for directory in self._candidates(self._survey(), latest)}
-        for name in superseded_names(_kinds_of(candidates.values())):
+        survey = self._survey()
+        candidates = {directory.name: directory for directory in self._candidates(survey, latest)}
+        # The predecessor is usually dead, so even its last checkpoint must not cost this run all further saves.
+        needed_names = survey.needed_by_predecessor(self._run, ended_runs=self._own_runs)
+        for name in sorted(superseded_names(_kinds_of(candidates.values())), key=lambda name: name in needed_names):
             if name != latest.name and self._delete(candidates[name]):
                 self._messages.warn_once(
                     f"the storage of {self._url('')} is full, so State deletes older checkpoints sooner than keep asks",
@@ -333,7 +338,8 @@ class DirectoryManager:
         """Complete the last listing. The first survey determines this run's name."""
         notes = {directory.name: directory.notes for directory in directories if directory.notes}
         survey = Survey(sorted(directories), notes_by_directory={**notes, "": self._loose_notes})
-        if not self._run:
+        if not self._run or self._may_be_unmounted:
+            self._may_be_unmounted = self._is_restart and all(self._writer_id in run for run in survey.runs)
             self._run = survey.choose_run(writer_id=self._writer_id, run_tag=self._run_tag, is_restart=self._is_restart)
         for directory in [directory for directory in survey.usable_by(self._run) if directory.is_committed][-1:]:
             self._settled.pop(directory.name, None)  # The next run that opens the path leaves its claim here.

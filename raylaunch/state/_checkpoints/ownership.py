@@ -77,6 +77,10 @@ class Survey:
         return set().union(*self.notes_by_directory.values())
 
     @property
+    def runs(self) -> set[str]:
+        return ({directory.run for directory in self.directories} | {note.run for note in self.notes}) - {""}
+
+    @property
     def set_aside_runs(self) -> set[str]:
         marked_runs = {directory.run for directory in self.directories if directory.is_set_aside} - {""}
         return marked_runs | {note.run for note in self.notes if note.kind == "verdict"}
@@ -88,11 +92,10 @@ class Survey:
 
     def choose_run(self, *, writer_id: str, run_tag: str, is_restart: bool) -> str:
         """Return the name of a run that opens the path. A restart takes the name of its earlier generation."""
-        runs = {directory.run for directory in self.directories} | {note.run for note in self.notes}
-        own_runs = [run for run in runs - self.set_aside_runs if run.endswith(run_tag)]
+        own_runs = [run for run in self.runs - self.set_aside_runs if run.endswith(run_tag)]
         if is_restart and own_runs:
             return max(own_runs)
-        last_number = max((int(run.partition("_")[0]) for run in runs if run), default=0)
+        last_number = max((int(run.partition("_")[0]) for run in self.runs), default=0)
         return f"{last_number + 1:09d}_{writer_id}{run_tag}"
 
     def usable_by(self, run: str) -> list[CheckpointDirectory]:

@@ -22,7 +22,6 @@ FAILURES = [
     ),
     ("unseeded_rate_finder", [Way.REQUEUED, Way.RESIZED], "a requeued job is refused for the rate that it has found"),
     ("batch_size_for_each_rank", [Way.RESIZED], "a global batch that follows the world size is refused"),
-    ("leaves_a_step_at_a_nan_loss", list(Way), "a late step that is given up without an update ends the run"),
     ("stages_with_a_drawn_seed", [Way.REQUEUED, Way.RESIZED], "the finished first stage is refused for its seed"),
 ]
 

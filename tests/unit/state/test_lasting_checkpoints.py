@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import shutil
 import threading
 import time
 
@@ -141,6 +142,24 @@ def test_reruns_of_a_finished_program_neither_fill_the_disk_nor_displace_its_bes
                     state.save()
             state.save(keep=True)
     assert kinds(tmp_path) == [(1, "requested"), (3, "permanent"), (3, "permanent"), (3, "regular")]
+
+
+def test_a_permanent_checkpoint_that_a_killed_job_never_reached_is_permanent_in_the_next_job(tmp_path):
+    for saves in (1, 2, 2):
+        with new_state(tmp_path) as state:
+            list(state.steps(3))
+            for _ in range(saves):
+                state.save(keep=True)
+    assert kinds(tmp_path).count((3, "permanent")) == 3
+
+
+def test_an_archived_milestone_whose_write_a_pause_has_awaited_is_not_taken_for_lost(tmp_path, monkeypatch):
+    path = tmp_path / "run"
+    before_each_write(monkeypatch, lambda: time.sleep(0.2))  # The pause must come during the write.
+    train_with_milestone(path, wait=False, pause_at=3)
+    shutil.move(State.checkpoints(path)[0].path, tmp_path)
+    train_with_milestone(path)
+    assert kinds(path) == [(3, "regular"), (6, "permanent")]
 
 
 class StatusError(Exception):

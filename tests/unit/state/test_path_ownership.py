@@ -128,6 +128,27 @@ def test_a_checkpoint_that_is_moved_into_a_live_path_ends_no_run_and_stays_loada
     assert not list(path.glob("*/.set-aside"))
 
 
+def test_a_restart_while_the_path_is_unmounted_still_owns_its_checkpoints(cluster, tmp_path):
+    path = tmp_path / "run"
+    save_at(path, 1)
+
+    def program(restart_count):
+        os.environ["TORCHELASTIC_RESTART_COUNT"] = str(restart_count)
+        with new_state(path, overhead="every_step") as state:
+            if restart_count:
+                (tmp_path / "away").rename(path)
+            for step in state.steps(12):
+                if step in (2, 9):
+                    state.save(keep=True)
+                if step == 7 and not restart_count:
+                    os._exit(1)
+
+    cluster.run("a", program, 0)
+    path.rename(tmp_path / "away")
+    assert cluster.run("a", program, 1) == [None]
+    assert [step for step, _ in kinds(path)] == [1, 3, 10, 12]
+
+
 def test_jobs_that_die_in_their_last_write_leave_a_bounded_number_of_folders(tmp_path, monkeypatch):
     def die(*_):
         raise SystemExit

@@ -461,11 +461,13 @@ def test_a_concurrent_run_at_the_same_path_is_reported_and_neither_loaded_nor_de
         with contextlib.suppress(raylaunch.PlannedExit):
             for step in state.steps(99):
                 state["count"] += 1
+                if step + 1 == 2:
+                    state.save()  # Only a run that saves and trains on judges a later run.
                 if step + 1 == total:
                     state.pause()  # Unlike a complete loop, a pause keeps the snapshots.
         return count.item()
 
     assert cluster.run("a", counts, 3, (1, 50)) == [3]
-    assert sorted(steps_in(path)) == [1, 3, 50]
+    assert sorted(steps_in(path)) == [1, 2, 3, 50]
     assert len([message for message in cluster.messages if str(path) in message]) == 1
     assert cluster.run("a", counts, 4) == [4]

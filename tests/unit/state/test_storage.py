@@ -47,9 +47,7 @@ def steps(path):
 
 
 def contents(path):
-    """Return the files, except the claims, which any State that opens the path leaves."""
-    files = [file for file in path.rglob("*") if file.is_file()]
-    return {file.relative_to(path): file.read_bytes() for file in files if not file.name.startswith(".claim-")}
+    return {file.relative_to(path): file.read_bytes() for file in path.rglob("*") if file.is_file()}
 
 
 def warnings_in(caplog):
@@ -314,7 +312,7 @@ def test_a_read_error_is_retried_and_is_never_damage(tmp_path, monkeypatch, capl
     for read in (new_state, raylaunch.State.peek):
         with pytest.raises(CheckpointError, match="Input/output error"):
             read(tmp_path)
-    assert contents(tmp_path) == before
+    assert {file: data for file, data in contents(tmp_path).items() if ".claim-" not in file.name} == before
     assert warnings_in(caplog) == []
 
 
