@@ -16,10 +16,10 @@ from raylaunch.integrations._common import warn_once
 from raylaunch.state._checkpoints.room import require_room_for_program
 from raylaunch.state._checkpoints.root import is_outage
 from raylaunch.state._checkpoints.urls import describe_error, without_password
-from raylaunch.state._entries.settings import check_changes, find_changes
+from raylaunch.state._experiment.rates import check_changes, find_changes
+from raylaunch.state._experiment.table import refuses
 from raylaunch.state._pacing import FallbackTimer, SaveInterval
 from raylaunch.state._peers import GROUP_TIMEOUT, PEER_TIMEOUT, PeerGroup
-from raylaunch.state._run_link import is_new_run
 from raylaunch.state._saver import REPEAT_SECONDS
 from raylaunch.state._schedule import Schedule
 
@@ -31,7 +31,7 @@ def check_fallback_settings(*, saved: dict[str, Any], program: dict[str, Any], p
     """Raise `StateError` if a fallback would resume another experiment, although no checkpoint was `requested`."""
     changes = find_changes(saved=saved, program=program)
     changes.pop("world_size", None)
-    is_edited = is_new_run() and not requested
+    is_edited = refuses("rates") and not requested
     advice = 'choose another directory, because the fallback can\'t apply hyperparameter_policy="program"'
     warning = check_changes(changes, policy=policy, is_edited=is_edited, advice=advice)
     if warning is not None:

@@ -9,7 +9,8 @@ from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._calls import follows_other_call
 from raylaunch.integrations._common import refuse_mistake, warn_once
 from raylaunch.state import SavedState
-from raylaunch.state._data.samples import ARGUMENT_PREFIX, advice_for, find_other_part
+from raylaunch.state._experiment.data import LOADER_PREFIX, SAME_DATA_ADVICE, find_other_data
+from raylaunch.state._experiment.table import Table, refuses
 from raylaunch.state._run_link import is_new_run, is_restart
 
 
@@ -56,52 +57,42 @@ def announce_abandoned_copy(checkpoint: object, *, path: object, consequence: st
 
 
 def check_same_data(
-    saved_digest: dict[str, str],
-    digest: dict[str, str],
-    *,
-    path: object,
-    is_finished: bool,
-    name: str = "data",
-    is_temporary: bool = False,
-    accepts_change: bool = False,
+    saved: Table, table: Table, *, path: object, is_finished: bool, ignored: Collection[str], is_temporary: bool = False
 ) -> None:
-    """Refuse, or else warn, if two results of `data_digest` show that the saved training run had other data.
+    """Refuse, or else warn, if two results of `describe_data` show that the saved training run had other data.
 
-    Pass rank 0's digests on all ranks, `without_caches`. The ranks may have different data, but must decide alike.
+    Pass rank 0's tables on all ranks. The ranks may have different data, but must decide alike.
 
     Raises:
         StateError: The program was restarted, and the saved training run is finished or follows another call. Or
             the training run is finished and `is_temporary`, which means that `--resume-trainer` has saved it. Or the
-            run is new, and `accepts_change` is false.
+            run is new, and "data" isn't `ignored`.
     """
     if not is_new_run():  # The program may have restored a change of its sampler that no save has noticed.
-        digest = {key: value for key, value in digest.items() if not key.startswith(ARGUMENT_PREFIX)}
-    part = find_other_part(digest, saved=saved_digest, name=name)
-    if part is None:
+        table = {name: value for name, value in table.items() if not name.startswith(LOADER_PREFIX)}
+    difference = find_other_data(table, saved=saved, is_finished=is_finished)
+    if difference is None:
         return
+    problem = f"the training run in {path} was saved with other data"
     if not is_new_run() and (is_finished or follows_other_call(path)):
         raise StateError(
-            f"the training run in {path} was saved with other data than this call has after the restart ({part}"
-            " differs), so its weights may belong to another training run. Calls that share a path are identified by"
-            " their order. If the program skips finished training runs, such as folds, give each training run its own"
-            f" path or output_dir. {advice_for(part)}"
+            f"{problem} than this call has after the restart ({difference}), so its weights may belong to another"
+            " training run. Calls that share a path are identified by their order. If the program skips finished"
+            f" training runs, such as folds, give each training run its own path or output_dir. {SAME_DATA_ADVICE}"
         )
     if is_finished and is_temporary:
         raise StateError(
-            f"an earlier run has finished a training run with other data ({part} differs), and --resume-trainer has"
+            f"an earlier run has finished a training run with other data ({difference}), and --resume-trainer has"
             f" kept it in {path}, because that run didn't succeed. To train with the current data, delete that"
-            " directory, and the numbered directories beside it that belong to later calls"
-            f" of train. {advice_for(part)}"
+            f" directory, and the numbered directories beside it that belong to later calls of train."
+            f" {SAME_DATA_ADVICE}"
         )
-    if is_new_run() and not accepts_change:
-        raise StateError(
-            f"the training run in {path} was saved with other data ({part} differs). Give each experiment its own"
-            f" directory. {advice_for(part)}. To continue the saved run with this data, pass"
-            ' hyperparameter_policy="saved" or "program"'
-        )
+    if refuses("data", ignored=ignored):
+        text = f"{problem}: {difference}. Give each experiment its own directory. {SAME_DATA_ADVICE}"
+        refuse_mistake("data", text, ignored=ignored)
     warn_once(
-        f"the training data has changed since the training run in {path} was saved ({part} differs), but that"
-        f" training run is resumed. Give each experiment its own directory. {advice_for(part)}",
+        f"the training data has changed since the training run in {path} was saved ({difference}), but that training"
+        f" run is resumed. Give each experiment its own directory. {SAME_DATA_ADVICE}",
         topic=f"data {path}",
     )
 

@@ -39,6 +39,7 @@ from raylaunch.state._data.batches import BatchSource
 from raylaunch.state._entries.contents import CaptureError, StateContents
 from raylaunch.state._entries.loaders import move_global_loaders
 from raylaunch.state._entries.objects import is_stateful
+from raylaunch.state._experiment.loaders import LoaderComparison
 from raylaunch.state._format import DataOrder
 from raylaunch.state._loader import Loader
 from raylaunch.state._loop.iteration import TrainingLoop
@@ -108,13 +109,12 @@ class State:
             snapshots only when the State must save, as before a planned change.
         first_step: The step at which `steps` starts, for a program that has loaded a checkpoint in its own format.
             Snapshots and checkpoints of earlier steps are ignored. A `loader` still starts at the first sample.
-        hyperparameter_policy: What happens if you resume with changed optimizer or scheduler settings, such as a new
-            learning rate. "error" raises `StateError`, except after a restart or a resize within a run. A program that
-            scales its rate with the world size therefore needs another policy. Within a run, State warns and uses the
-            saved values. "saved" ignores the change, and uses the saved values. "program" uses the new values: the
-            weights, the optimizer's moments, the step and the position in the data are restored, and the new scheduler
-            is advanced to the saved scheduler's `last_epoch`. "error" also refuses a new run that would skip a complete
-            training, although the program has given torch another seed.
+        hyperparameter_policy: What happens if a new run finds a saved training with other values of an optimizer or
+            a scheduler, or with another global batch. "error" raises `StateError`, and also refuses to skip a complete
+            training that had another seed. In a restart, or in a job that Slurm has requeued, other rates only cause a
+            warning, and the saved values apply. "saved" ignores the change, and uses the saved values. "program" uses
+            the new values: the weights, the optimizer's moments, the step and the position in the data are restored,
+            and the new scheduler is advanced to the saved scheduler's `last_epoch`.
         check_replicas: Whether it is an error if the ranks' copies of a trained tensor differ in any bit. Pass False if
             the copies may differ by rounding, as when each rank autotunes its own kernels. A resume then takes each
             tensor from any one rank, so the result may differ from an undisturbed run's result.
@@ -240,6 +240,7 @@ class State:
         may_reset_per_rank = bool(per_rank) and can_resize()
         saved = saver.restore(first_step=first_step, may_reset_per_rank=may_reset_per_rank, is_restart=is_restart())
 
+        self._comparison = LoaderComparison(saved, contents=self._contents, peers=peers, messages=messages)
         self._loop = TrainingLoop(
             saved,
             first_step=first_step,
@@ -611,10 +612,10 @@ class State:
                 options=options,
                 peers=self._peers,
                 messages=self._messages,
+                comparison=self._comparison,
             )
         except (TypeError, ValueError) as error:
             raise StateError(f"the DataLoader refuses the arguments of state.loader: {error}") from error
-        source.entries = [*self._contents.entries.values(), *self._contents.per_rank.values()]
         self._loop.loaders.attach(source)
         if world_size == self._peers.size:  # With model parallelism, the later data-parallel sizes are unknown.
             self._expect_more_batches(source, micro_batch_size)
@@ -627,8 +628,10 @@ class State:
             self._loop.checks.unprepared_sources.add(source)
 
     def _check_global_batch_size(self, value: Any, *, world_size: int) -> int:
-        """Return `global_batch_size`, which must give a sample to each data-parallel rank at any size of the run."""
+        """Return the global batch that applies, which must give a sample to each data-parallel rank at any size."""
         size = integer("global_batch_size", value, minimum=world_size)
+        size = self._comparison.choose_batch_size(size, saved=self._loop.loaders.next_saved_position())
+        size = integer("the saved global_batch_size", size, minimum=world_size)
         # With model parallelism, the later numbers of data-parallel ranks are unknown.
         if size < world_sizes()[-1] and can_resize() and world_size == self._peers.size and not is_restart():
             self._messages.refuse_mistake(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 from raylaunch._internal.failures.errors import StateError
@@ -10,28 +11,22 @@ from raylaunch.integrations._starting_point import check_same_data
 from raylaunch.integrations.lightning import _support
 from raylaunch.integrations.lightning._loader import LoaderTracker
 from raylaunch.integrations.lightning._resume import FitProgress
-from raylaunch.state._data.samples import without_caches
+from raylaunch.state._experiment.seeds import Seed, refuse_other_seed
+from raylaunch.state._experiment.table import refuses
 from raylaunch.state._messages import FRESH_START_ADVICE
-from raylaunch.state._run_link import is_new_run
-from raylaunch.state._seeds import Seed, refuse_other_seed
 
 
-def check_data(trainer: Any, progress: FitProgress, loaders: LoaderTracker, *, path: str, policy: str) -> None:
-    """Compare the training data with the saved digest. All ranks must call this function."""
+def check_data(
+    trainer: Any, progress: FitProgress, loaders: LoaderTracker, *, path: str, ignored: Collection[str]
+) -> None:
+    """Compare the training data with the saved rows. All ranks must call this function."""
     if progress.loader_epoch != loaders.creation_epoch:  # The data may depend on the epoch.
         return
-    digest = loaders.data_digest
-    if trainer.is_global_zero:
-        digest = without_caches(digest, loaders.dataset, saved=progress.data_digest)
-    saved_digest, digest = trainer.strategy.broadcast((progress.data_digest, digest))
-    is_reloaded = bool(trainer.reload_dataloaders_every_n_epochs)
-    check_same_data(
-        saved_digest,
-        digest,
-        path=path,
-        is_finished=not progress.is_in_epoch and not is_reloaded,
-        accepts_change=policy != "error" or is_reloaded,
-    )
+    saved, table = trainer.strategy.broadcast((progress.data_digest, loaders.data_digest))
+    if trainer.reload_dataloaders_every_n_epochs:
+        check_same_data(saved, table, path=path, is_finished=False, ignored=["data"])
+    else:
+        check_same_data(saved, table, path=path, is_finished=not progress.is_in_epoch, ignored=ignored)
 
 
 def check_skipped_training(
@@ -51,7 +46,7 @@ def check_skipped_training(
     policy = options["hyperparameter_policy"]
     if seed.is_chosen:
         refuse_other_seed(seed.value, saved=progress.seeds, policy=policy)
-    if policy != "error" or not is_new_run():
+    if not refuses("batch", policy=policy):
         return
 
     limit = counts["values"].get("limit_train_batches")

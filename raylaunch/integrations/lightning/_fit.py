@@ -52,13 +52,13 @@ from raylaunch.integrations.lightning._resizing import WorldSizeAdapter
 from raylaunch.integrations.lightning._resume import FitProgress, PendingResume, reopened_loop
 from raylaunch.integrations.lightning._support import find_callbacks, wrap_method
 from raylaunch.state import SavedState
-from raylaunch.state._data.samples import without_changed_parts
 from raylaunch.state._driven import DrivenState
 from raylaunch.state._entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
-from raylaunch.state._entries.settings import read_settings
+from raylaunch.state._experiment.data import without_changed_split
+from raylaunch.state._experiment.rates import read_settings
+from raylaunch.state._experiment.seeds import Seed, read_seed, with_seed
 from raylaunch.state._loop.saving import FIRST_STEPS
 from raylaunch.state._run_link import is_new_run
-from raylaunch.state._seeds import Seed, read_seed, with_seed
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -374,8 +374,8 @@ class FitHandler:
             # `ModelCheckpoint` never deletes the file in `_ckpt_path`, so this protects the user's checkpoint.
             vars(self._connector)["_ckpt_path"] = self._user_ckpt_path
             self._resume.on_train_start()
-            policy = self._state_options["hyperparameter_policy"]
-            check_data(trainer, self._resume.progress, self.loaders, path=self._path, policy=policy)
+            ignored = self._state_options["ignore_warnings"]
+            check_data(trainer, self._resume.progress, self.loaders, path=self._path, ignored=ignored)
 
     def on_train_epoch_start(self) -> None:
         """Continue a pending resume, and record the generator states and the numbers of parameter groups.
@@ -632,7 +632,7 @@ class FitHandler:
 
         if self._state is not None:
             self.loaders.forget_changed_sampler()
-            self.loaders.data_digest = without_changed_parts(self.loaders.data_digest, self.loaders.dataset)
+            self.loaders.data_digest = without_changed_split(self.loaders.data_digest, self.loaders.dataset)
             # Rank 0 may be slow at the end of an epoch, and `close` waits only briefly for the other ranks.
             self._trainer.strategy.barrier()
             if self._trainer.should_stop and not _support.has_stopped_early(self._trainer):

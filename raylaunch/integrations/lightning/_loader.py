@@ -12,9 +12,9 @@ from torch.utils.data import SubsetRandomSampler, WeightedRandomSampler
 
 from raylaunch.integrations.lightning import _data
 from raylaunch.integrations.lightning._resizing import WorldSizeAdapter
-from raylaunch.state._data.arguments import argument_parts, without_changed_sampler
-from raylaunch.state._data.samples import data_digest
 from raylaunch.state._entries.generators import preserve_cpu_generators
+from raylaunch.state._experiment.data import describe_data, describe_loader, without_changed_sampler
+from raylaunch.state._experiment.table import Table
 
 
 class LoaderTracker:
@@ -29,9 +29,9 @@ class LoaderTracker:
         self.creation_epoch = 0
         #: The batch sampler of `train_loader`, or None if the loader is unsupported or doesn't exist yet.
         self.batch_sampler: _data.ResumableBatchSampler | None = None
-        #: The data set of `train_loader`, and its `data_digest`.
+        #: The data set of `train_loader`, and on rank 0 its rows.
         self.dataset: Any = None
-        self.data_digest: dict[str, str] = {}
+        self.data_digest: Table = {}
         #: Whether any validation batch has run, including before a restart.
         self.has_validated = False
 
@@ -57,10 +57,7 @@ class LoaderTracker:
         )
         if self._fallback_reason is None:
             self.dataset = loader.dataset
-            # The data of a reloaded loader may depend on the model or on random numbers.
-            self.data_digest = data_digest(loader.dataset, reads_contents=not trainer.reload_dataloaders_every_n_epochs)
-            if not trainer.reload_dataloaders_every_n_epochs:
-                self.data_digest |= _loader_parts(loader.batch_sampler, world_size=size_adapter.world_size)
+            self.data_digest = self._describe(loader) if trainer.is_global_zero else {}
             self.batch_sampler = _data.ResumableBatchSampler(
                 loader,
                 trainer=trainer,
@@ -73,6 +70,15 @@ class LoaderTracker:
         self.train_loader = process_dataloader(loader)
         return self.train_loader
 
+    def _describe(self, loader: Any) -> Table:
+        """Return the rows of a training loader and its data."""
+        trainer = self._trainer
+        if trainer.reload_dataloaders_every_n_epochs:  # The data may then depend on the model or on random numbers.
+            return describe_data(loader.dataset, seconds=0)
+        has_restored_values = trainer.datamodule is not None and bool(trainer.datamodule.state_dict())
+        table = describe_data(loader.dataset, may_be_restored=has_restored_values)
+        return table | _loader_rows(loader.batch_sampler, world_size=self._size_adapter.world_size)
+
     def forget_changed_sampler(self) -> None:
         if self.batch_sampler is not None:
             self.data_digest = without_changed_sampler(self.data_digest, _selector(self.batch_sampler))
@@ -84,11 +90,11 @@ class LoaderTracker:
         return self._fallback_reason
 
 
-def _loader_parts(batch_sampler: Any, *, world_size: int) -> dict[str, str]:
-    """Return the parts of the data's digest that describe the loader."""
-    parts = argument_parts(sampler=_selector(batch_sampler))
+def _loader_rows(batch_sampler: Any, *, world_size: int) -> Table:
+    """Return the rows that describe the loader."""
+    rows = describe_loader(sampler=_selector(batch_sampler))
     order = None if _selector(batch_sampler) is not None else batch_sampler.sampler
-    return parts | argument_parts(order=order, drop_last=batch_sampler.drop_last, world_size=world_size)
+    return rows | describe_loader(order=order, drop_last=batch_sampler.drop_last, world_size=world_size)
 
 
 def _selector(batch_sampler: Any) -> Any:

@@ -19,7 +19,7 @@ from raylaunch.integrations._common import refuse_mistake, warn_once
 from raylaunch.integrations._counts import Counts, keep_counts
 from raylaunch.integrations._global_batch import accumulation_steps, check_world_sizes
 from raylaunch.integrations.lightning import _data, _support
-from raylaunch.state._run_link import is_new_run
+from raylaunch.state._experiment.table import refuses
 
 _ACCUMULATION_OPTION = "accumulate_grad_batches"
 _STEP_COUNTS = ("max_steps", "min_steps")
@@ -123,7 +123,7 @@ class WorldSizeAdapter:
             if batches_per_step not in (user_accumulation * initial_world_size, user_accumulation * self.world_size):
                 # The program itself may have changed the accumulation during the saved training run.
                 is_edited = position.get("user_accumulation", user_accumulation) != user_accumulation
-                if is_edited and is_new_run() and self._options["hyperparameter_policy"] == "error":
+                if is_edited and refuses("batch", policy=self._options["hyperparameter_policy"]):
                     raise StateError(
                         f"{_ACCUMULATION_OPTION} is {user_accumulation} in the program, but was"
                         f" {position['user_accumulation']}. For another global batch, give Snapshots another path. To"

@@ -52,12 +52,12 @@ class FitProgress:
     stopped_in_run: str | None
     #: If a stop has cut the last epoch short, the values of the fields with which a later run continues that epoch.
     unfinished_epoch: dict[str, Any]
-    #: The `data_digest` of the training data.
-    data_digest: dict[str, str]
+    #: The rows of the training data, on rank 0.
+    data_digest: dict[str, Any]
     #: The ID of the run that has saved the progress, and the result of `identify_request` in that run.
     run_id: str | None = None
     request: str | None = None
-    #: Rank 0's seed for torch at each start of `fit` (see `state/_seeds.py`).
+    #: Rank 0's seed for torch at each start of `fit` (see `state/_experiment/seeds.py`).
     seeds: tuple[int, ...] = ()
 
     @staticmethod

@@ -106,8 +106,8 @@ class TrainerCheckpoint:
     settings: dict[str, Any]
     #: The `Branch.name` of the training that has written the checkpoint. Only the fallback records it.
     branch: str | None
-    #: The `data_digest` of the training data. Only the fallback records it.
-    data_digest: dict[str, str]
+    #: The rows of the training data. Only the fallback records them.
+    data_digest: dict[str, Any]
     #: The arguments `seed` and `data_seed` of each start, oldest first. Only the fallback records them.
     seeds: tuple[tuple[int, int | None], ...]
     #: The training's limit on steps. Trainer may make one more step after a resume.

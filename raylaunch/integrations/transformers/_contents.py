@@ -20,9 +20,10 @@ from raylaunch.integrations._counts import Counts, keep_counts
 from raylaunch.integrations._starting_point import is_restart_of
 from raylaunch.integrations.transformers._checkpoints import COUNTS_KEY, TrainerCheckpoint
 from raylaunch.integrations.transformers._data import StepLayout
-from raylaunch.state._data.arguments import argument_parts
-from raylaunch.state._entries.settings import CODE_SUFFIX, read_settings
-from raylaunch.state._seeds import refuse_other_seed
+from raylaunch.state._experiment.data import describe_loader
+from raylaunch.state._experiment.rates import CODE_SUFFIX, read_settings
+from raylaunch.state._experiment.seeds import refuse_other_seed
+from raylaunch.state._experiment.table import Table
 
 #: The key of the pickled `TrainerProgress` in `SavedState.values`.
 PROGRESS_KEY = "progress._pickled"
@@ -68,8 +69,8 @@ class TrainerProgress:
     run_id: str | None = None
     #: The result of `identify_request` in that run.
     request: str | None = None
-    #: The `data_digest` of the training data.
-    data_digest: dict[str, str] = field(default_factory=dict)
+    #: The rows of the training data, on rank 0.
+    data_digest: Table = field(default_factory=dict)
     #: See `RepeatableSampler.order_seed`.
     order_seed: int | None = None
     #: The arguments `seed` and `data_seed`, or None in a checkpoint of an earlier release.
@@ -194,11 +195,11 @@ def refuse_other_seeds(saved: Collection[Seeds], args: Any, *, policy: str) -> N
         refuse_other_seed((args.seed, args.data_seed), saved=saved, policy=policy, name="(seed, data_seed)")
 
 
-def loader_parts(args: Any) -> dict[str, str]:
-    """Return the parts of the data's digest that describe the loader. Each release has some of these arguments."""
+def loader_rows(args: Any) -> Table:
+    """Return the rows that describe the loader. Each release has some of these arguments."""
     names = ("dataloader_drop_last", "train_sampling_strategy", "group_by_length")
     arguments = {name: getattr(args, name) for name in names if hasattr(args, name)}
-    return argument_parts(world_size=args.world_size, **arguments)
+    return describe_loader(world_size=args.world_size, **arguments)
 
 
 def refuse_moving_reference(trainer: Any, *, ignored: Collection[str]) -> None:

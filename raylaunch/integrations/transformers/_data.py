@@ -18,7 +18,7 @@ from raylaunch.integrations._common import warn_once
 from raylaunch.integrations._global_batch import accumulation_steps, check_world_sizes
 from raylaunch.integrations.transformers._support import global_batch_sampler
 from raylaunch.state._entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
-from raylaunch.state._run_link import is_new_run
+from raylaunch.state._experiment.table import refuses
 
 _ACCUMULATION_OPTION = "gradient_accumulation_steps"
 
@@ -71,7 +71,7 @@ def continued_layout(saved: StepLayout, current: StepLayout, *, requested: Any, 
             topic="batch size",
         )
         return current
-    if policy == "error" and is_new_run():
+    if refuses("batch", policy=policy):
         raise StateError(
             f"the saved training run has {saved.global_batch_size} samples in a step, but the program asks for"
             f" {current.global_batch_size}. For a new experiment, choose another output_dir, and another path if you"

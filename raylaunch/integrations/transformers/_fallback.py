@@ -55,7 +55,7 @@ from raylaunch.integrations.transformers._contents import (
     Seeds,
     StartingPoint,
     export_callbacks,
-    loader_parts,
+    loader_rows,
     refuse_moving_reference,
     refuse_other_seeds,
     restore_callbacks,
@@ -70,8 +70,8 @@ from raylaunch.integrations.transformers._support import (
     may_read_exported_model,
     skip_training_if_finished,
 )
-from raylaunch.state._data.samples import data_digest, without_caches
-from raylaunch.state._entries.settings import CODE_SUFFIX, read_settings
+from raylaunch.state._experiment.data import describe_data
+from raylaunch.state._experiment.rates import CODE_SUFFIX, read_settings
 from raylaunch.state._pacing import SaveInterval
 from raylaunch.state._run_link import is_restart
 
@@ -110,12 +110,9 @@ def train_with_checkpoints(
         settings = _initial_settings(trainer, checkpoint, requested=requested, policy=policy)
     refuse_moving_reference(trainer, ignored=ignored)
 
-    # The program may shard its data itself, so the digests of different world sizes have no key in common.
-    name = f"data of {args.world_size} ranks"
-    digest = data_digest(trainer.train_dataset, name=name) | loader_parts(args)
-    if args.process_index == 0 and checkpoint is not None and checkpoint != requested_checkpoint:
-        digest = without_caches(digest, trainer.train_dataset, saved=checkpoint.data_digest, name=name)
-    digest = from_rank_0(digest)
+    table = from_rank_0(describe_data(trainer.train_dataset) | loader_rows(args) if args.process_index == 0 else {})
+    # The program may shard its data itself, so the rows are compared only at the same world size.
+    size_key = f"at {args.world_size} ranks"
     is_stopped = False
     saved_seeds: tuple[Seeds, ...] = ()
     if checkpoint is not None:
@@ -124,13 +121,12 @@ def train_with_checkpoints(
         if checkpoint != requested_checkpoint:  # The user may continue a checkpoint with any data.
             saved_seeds = checkpoint.seeds
             check_same_data(
-                checkpoint.data_digest,
-                digest,
+                checkpoint.data_digest.get(size_key, {}),
+                table,
                 path=directory,
                 is_finished=checkpoint.step >= checkpoint.max_steps or is_stopped,
-                name=name,
+                ignored=ignored,
                 is_temporary=getattr(trainer, UNMODIFIED_FLAG, False),
-                accepts_change=policy != "error",
             )
 
     # Only checkpoints written under `train` record a layout. Any other checkpoint is loaded as Trainer would load it.
@@ -152,7 +148,7 @@ def train_with_checkpoints(
         counts=counts,
         settings=settings,
         is_resumed=is_from_raylaunch,
-        branch={"name": branch.name, "data_digest": digest, "seeds": seeds},
+        branch={"name": branch.name, "data_digest": {size_key: table}, "seeds": seeds},
         check_limit=check_limit,
         write_branch=functools.partial(branch.write, directory, new_start=checkpoint if is_abandoning else None),
     )

@@ -31,18 +31,18 @@ from raylaunch.integrations.transformers._contents import (
     StartingPoint,
     TrainerProgress,
     export_callbacks,
-    loader_parts,
+    loader_rows,
     moving_reference,
     refuse_other_seeds,
     restore_callbacks,
     schedule_settings,
 )
 from raylaunch.integrations.transformers._data import RepeatableSampler, StepLayout
-from raylaunch.state._data.samples import data_digest, without_caches, without_changed_parts
 from raylaunch.state._driven import DrivenState, compute_state_dict
 from raylaunch.state._entries.generators import get_generator_states, set_generator_states
 from raylaunch.state._entries.objects import is_stateful
-from raylaunch.state._entries.settings import read_settings
+from raylaunch.state._experiment.data import describe_data, without_changed_split
+from raylaunch.state._experiment.rates import read_settings
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._run_link import announce_early_stop
 
@@ -206,7 +206,6 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         trainer = self._trainer
         progress = self._start.progress
         self._dataset = loader.dataset
-        self._data_digest = data_digest(self._dataset) | loader_parts(trainer.args)
         self._sampler = RepeatableSampler(
             loader,
             initial=self._start.layout,
@@ -237,23 +236,16 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
                 " restore only the optimizer's rates, and not the scheduler's count of steps. Add both methods",
                 ignored=ignored,
             )
+        self._data_digest = describe_data(self._dataset) | loader_rows(args) if args.process_index == 0 else {}
         if start.progress is not None:
             path = self._state_options["path"] or args.output_dir
             if start.progress.is_stopped_early or start.progress.step >= state.max_steps:
                 refuse_other_seeds(start.progress.all_seeds, args, policy=self._state_options["hyperparameter_policy"])
             is_finished = start.progress.final_generators is not None
             is_temporary = getattr(trainer, _support.UNMODIFIED_FLAG, False)
-            digest = self._data_digest
-            if args.process_index == 0:
-                digest = without_caches(digest, self._dataset, saved=start.progress.data_digest)
-            saved_digest, digest = broadcast_object_list([start.progress.data_digest, digest])
+            saved, table = broadcast_object_list([start.progress.data_digest, self._data_digest])
             check_same_data(
-                saved_digest,
-                digest,
-                path=path,
-                is_finished=is_finished,
-                is_temporary=is_temporary,
-                accepts_change=self._state_options["hyperparameter_policy"] != "error",
+                saved, table, path=path, is_finished=is_finished, ignored=ignored, is_temporary=is_temporary
             )
             steps = min(start.progress.step, start.progress.fields["max_steps"])  # Trainer may make one more step.
             refuse_lowered_limit(state.max_steps, count=steps, unit="steps", path=path, ignored=ignored)
@@ -423,7 +415,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         if self._is_finished:
             return
         self._is_finished = True
-        self._data_digest = without_changed_parts(self._data_digest, self._dataset)
+        self._data_digest = without_changed_split(self._data_digest, self._dataset)
         if self._step_in_epoch(state) == 0:
             self._sampler.generators = None
 

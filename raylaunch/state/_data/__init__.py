@@ -7,9 +7,6 @@ The package has these modules:
     permutation.py  shuffles the samples
     seeding.py      seeds the generators of a sampler
     digest.py       notices that a data set's length or split has changed
-    samples.py      notices that a data set's samples have changed
-    arguments.py    notices that a sampler or another argument has changed
-    files.py        recognizes the same files in another directory
     step_size.py    refuses steps whose size has changed with the world size
     shards.py       takes the place of the loading modules for a shard of Ray Data
     row_ids.py      reads a shard's batches together with the ids of their rows

@@ -29,22 +29,19 @@ from torch.utils.data import DataLoader, Dataset, default_collate, get_worker_in
 
 from raylaunch._internal.failures.errors import StateError
 from raylaunch._internal.private_apis import torch_private
-from raylaunch.state._data.arguments import argument_parts, without_changed_sampler
-from raylaunch.state._data.digest import dataset_digest, find_subsets, subset_indices
+from raylaunch.state._data.digest import dataset_digest
 from raylaunch.state._data.permutation import MAX_STORED_PERMUTATION
-from raylaunch.state._data.samples import advice_for, digest_outside_entries, find_other_part, without_caches
 from raylaunch.state._data.sampling import EpochOrder, sampler_length, set_sampler_epoch
 from raylaunch.state._data.seeding import seed_from_generators, seeded_sampler
 from raylaunch.state._data.step_size import record_step_size
 from raylaunch.state._entries.generators import derive_seed, preserve_cpu_generators, seed_cpu_generators
+from raylaunch.state._experiment.data import describe_loader, without_changed_sampler
+from raylaunch.state._experiment.loaders import LoaderComparison
 from raylaunch.state._format import DataOrder, LoaderPosition
-from raylaunch.state._messages import FRESH_START_ADVICE, Messages
+from raylaunch.state._messages import Messages
 from raylaunch.state._peers import PeerGroup
-from raylaunch.state._run_link import is_first_generation, is_new_run
 
 _MIXED_USE_MESSAGE = "a loader can't be both iterated and read with endless(). Create a loader for each purpose"
-#: The number of rank 0's indices that the other ranks look for in their subsets.
-_COMPARED_INDICES = 1000
 
 
 class BatchRequest(NamedTuple):
@@ -70,6 +67,7 @@ class BatchSource:
         options: Keyword arguments of `DataLoader`.
         peers: All ranks of the State.
         messages: Shows warnings.
+        comparison: Refuses the data of another experiment.
     """
 
     def __init__(
@@ -87,12 +85,11 @@ class BatchSource:
         options: Mapping[str, Any],
         peers: PeerGroup,
         messages: Messages,
+        comparison: LoaderComparison,
     ) -> None:
         self.dataset = dataset
         self.order = order
         self.sampler = sampler
-        #: The values of the State's entries. The parts of the data set that are among them may change.
-        self.entries: list[Any] = []
         self.batches_per_step = batches_per_step
         self.drop_last = drop_last
         #: The position after the last global batch that was begun. The loop saves it only at the end of a step.
@@ -101,9 +98,9 @@ class BatchSource:
         self._number = number
         self._rank = rank
         self._world_size = world_size
-        self._is_divided = world_size > 1
         self._peers = peers
         self._messages = messages
+        self._comparison = comparison
         self._is_resumed = False
         #: Whether the program reads the loader with `endless`, or None before the first batch.
         self._is_endless: bool | None = None
@@ -175,50 +172,18 @@ class BatchSource:
             self._is_resumed = True
             self._epoch_at_step_start = saved.epoch
             if order != saved.order:
-                # A program for 7336ade5 has to multiply its global_batch_size in order to keep its steps.
-                with_saved_size = replace(order, global_batch_size=saved.order.global_batch_size)
-                may_be_upgrade = saved.initial_parts is None and with_saved_size == saved.order
-                if is_new_run() and not may_be_upgrade:
-                    self._refuse_change(f"the loader has changed: {_describe_differences(saved.order, order)}")
+                # The comparison has already accepted another global batch.
+                if replace(order, global_batch_size=saved.order.global_batch_size) != saved.order:
+                    differences = _describe_differences(saved.order, order)
+                    self._comparison.refuse_change(f"the loader has changed: {differences}")
                 self._warn_about_changed_arguments(saved.order, order)
                 # A program whose global batch follows the world size may take correspondingly fewer of them in a step.
                 self.position = replace(self.position, usual_step=None)
 
-        if is_new_run() or self.position.initial_data is None:
-            self._compare_data()
-        self.entries = []  # The loop may replace an entry, such as a copy of the model, which must then be freed.
-
-    def _compare_data(self) -> None:
-        """Refuse other data than the previous run began with, and record the present data for the next run."""
-        saved = self.position
-        saved_length, saved_split = saved.initial_data or (None, None)
-        saved_parts: Mapping[str, str | None] = {" split": saved_split}
-        if saved.initial_parts is not None:
-            saved_parts = saved.initial_parts
-        may_refuse = saved_split is not None and is_new_run() and "data" not in self._messages.ignored
-
-        parts = digest_outside_entries(self.dataset, self.entries) if self._peers.rank == 0 else {}
-        if may_refuse and self.order.length == saved_length:
-            parts = without_caches(parts, self.dataset, saved=saved_parts, name="")
-        parts |= argument_parts(sampler=self.sampler, drop_last=self.drop_last)
-        subsets = find_subsets(self.dataset)
-        (splits, parts), *others = self._peers.gather(([*map(dataset_digest, [self.dataset, *subsets])], parts))
-        split, *subset_splits = splits
-        is_sharded = any(other_splits != splits for other_splits, _ in others)
-        if is_sharded and is_first_generation():
-            self._require_disjoint_subsets(subsets, rank_0_splits=subset_splits)
-
-        length = self.order.length
-        other_part = find_other_part(parts, saved=saved_parts, name="")
-        # Rank 0's shard depends on the world size, so it says nothing about the whole data.
-        if may_refuse and not is_sharded:
-            if length not in (saved_length, saved.last_length):
-                self._refuse_change(f"the data set has {length} samples, but had {saved_length}")
-            elif length == saved_length and other_part is not None:
-                self._refuse_change(
-                    f"the saved training run had other data ({other_part} differs). {advice_for(other_part)}"
-                )
-        self.position = replace(saved, initial_data=(length, None if is_sharded else split), initial_parts=parts)
+        arguments = describe_loader(sampler=self.sampler, drop_last=self.drop_last)
+        self.position = self._comparison.compare_data(
+            self.position, self.dataset, arguments=arguments, is_divided=self._world_size > 1
+        )
 
     def forget_changed_sampler(self) -> None:
         """Stop comparing a sampler that the loop has changed, because an entry may carry that change to a new run."""
@@ -226,33 +191,11 @@ class BatchSource:
             parts = without_changed_sampler(self.position.initial_parts, self.sampler)
             self.position = replace(self.position, initial_parts=parts)
 
-    def _require_disjoint_subsets(self, subsets: list[Any], *, rank_0_splits: list[str]) -> None:
-        """Refuse subsets that differ between the ranks, unless they are shards, which have no sample in common."""
-        indices = [subset_indices(subset) for subset in subsets]
-        rank_0_indices = self._peers.gather([own[:_COMPARED_INDICES] for own in indices])[0]
-        overlaps = any(
-            dataset_digest(subset) != split and not set(of_rank_0).isdisjoint(own)
-            for subset, split, own, of_rank_0 in zip(subsets, rank_0_splits, indices, rank_0_indices, strict=False)
-        )
-        if any(self._peers.gather(overlaps and self._is_divided)):
-            self._refuse(
-                "the ranks have different Subsets, so one rank would train on the held-out samples of another. Seed the"
-                " split inside the rank, as in random_split(data, sizes, torch.Generator().manual_seed(0))",
-                harmless_if="each rank has its own data on purpose",
-            )
-
-    def _refuse_change(self, problem: str) -> None:
-        self._refuse(f"{problem}. {FRESH_START_ADVICE}", harmless_if="the saved run should continue with this change")
-
     def _report_other_samples(self, problem: str, *, is_mistake: bool) -> None:
         """Refuse a mistake in a new run, which has trained nothing yet. Otherwise, warn."""
-        if is_mistake and is_new_run():
-            self._refuse_change(problem)
+        if is_mistake:
+            self._comparison.refuse_change(problem)
         self._messages.warn(problem)
-
-    def _refuse(self, text: str, *, harmless_if: str) -> None:
-        self._messages.refuse_mistake("data", text, harmless_if=harmless_if)
-        self._messages.raise_refusal()
 
     def adopt_program_seeds(self) -> None:
         """Take the seeds from the `seed` argument and from rank 0's generators, without advancing any generator."""

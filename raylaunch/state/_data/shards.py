@@ -27,9 +27,8 @@ from raylaunch.state._data.discarding import Discarding
 from raylaunch.state._data.row_ids import ID_ADVICE, batches_with_ids
 from raylaunch.state._data.step_size import record_step_size
 from raylaunch.state._format import DataOrder, LoaderPosition, TrainedRows
-from raylaunch.state._messages import FRESH_START_ADVICE, Messages
+from raylaunch.state._messages import Messages
 from raylaunch.state._peers import PeerGroup
-from raylaunch.state._run_link import is_new_run
 
 #: If no save comes first, the ranks merge their ids after this many batches, which limits the memory for the ids.
 MERGE_BATCHES = 1000
@@ -91,14 +90,6 @@ class ShardSource:
         if len(set(self._peers.gather((self._shard.name, self.order)))) > 1:
             raise StateError("the ranks' loaders differ. Give state.loader the same arguments on all ranks")
         if saved is not None:
-            if saved.order.global_batch_size != self.order.global_batch_size and is_new_run():
-                self._messages.refuse_mistake(
-                    "data",
-                    f"the loader has changed: global_batch_size is {self.order.global_batch_size}, but was"
-                    f" {saved.order.global_batch_size}. {FRESH_START_ADVICE}",
-                    harmless_if="the saved run should continue with this change",
-                )
-                self._messages.raise_refusal()
             self.position = replace(saved, order=self.order)
             if saved.items and self._peers.rank == 0:
                 self._trained_ids = BitMap64.deserialize(saved.trained_rows.ids)

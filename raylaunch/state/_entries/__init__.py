@@ -19,7 +19,6 @@ The entries are the program's own objects, such as the model and the optimizer. 
     streams.py          corrects how a Hugging Face `IterableDataset` resumes
     differing.py        finds the untrained tensors that differ between the ranks
     divided.py          finds the optimizers that divide their state among the ranks
-    settings.py         reads and compares the hyperparameters, also for the integrations' fallbacks
     hyperparameters.py  decides between the saved hyperparameters and the program's
     lambdas.py          finds a `LambdaLR` whose function contradicts its saved rate
     gradients.py        sees whether an update uses the gradients of an earlier step

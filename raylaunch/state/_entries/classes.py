@@ -19,7 +19,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from raylaunch.state import _tree
 from raylaunch.state._entries.capture import EntryTraversal
 from raylaunch.state._entries.omissions import saved_ids_of
-from raylaunch.state._entries.settings import class_key
+from raylaunch.state._experiment.rates import class_key
 from raylaunch.state._format import Property, Structure
 from raylaunch.state._messages import Messages
 

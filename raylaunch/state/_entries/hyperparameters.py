@@ -1,4 +1,4 @@
-"""Applies either the saved hyperparameters or the program's, after `settings.py` has compared them.
+"""Applies either the saved hyperparameters or the program's, after `_experiment/rates.py` has compared them.
 
 A scheduler may be constructed after the State has restored its optimizer, and the constructor reads and overwrites the
 optimizer's rates. The optimizer therefore has the program's rates until the last saved entry has been added. So the
@@ -19,7 +19,8 @@ from raylaunch._internal.failures.errors import StateError
 from raylaunch.state import _run_link, _tree
 from raylaunch.state._entries import lambdas, objects
 from raylaunch.state._entries.capture import EntryTraversal
-from raylaunch.state._entries.settings import check_changes, class_key, find_changes, read_settings
+from raylaunch.state._experiment.rates import check_changes, class_key, find_changes, read_settings
+from raylaunch.state._experiment.table import is_requeued
 from raylaunch.state._format import Position, Structure
 from raylaunch.state._messages import Messages, summarize
 
@@ -110,7 +111,7 @@ class Hyperparameters:
         saved_world_size = saved.settings_world_size or saved.world_size
         # A run may be resized before its first save, and its program may scale the rate with the world size.
         is_resized = saved_world_size != self.world_size and _run_link.is_restart()
-        is_edited = not (is_restart or is_resized)
+        is_edited = not (is_restart or is_resized or is_requeued())
         has_other_optimizer = any(class_key(key) in changes for key in _optimizers(traversal))
         advice = _NEW_TRAINING_ADVICE if has_other_optimizer else 'pass hyperparameter_policy="program"'
         is_complete = saved.position.completed_total is not None

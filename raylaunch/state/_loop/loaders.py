@@ -33,19 +33,23 @@ class Loaders:
         #: The further loaders that the program has begun to iterate in the current epoch, with their indices.
         self._iterated_sources: dict[Source, Iterator[int]] = {}
 
-    def attach(self, source: Source) -> None:
-        """Register the source of a loader's batches, and restore its position. All ranks must call this method."""
-        self._status.require_open()
-        if not self._status.is_setting_up:
-            raise StateError("state.loader must be called before the loop begins")
-
+    def next_saved_position(self) -> LoaderPosition | None:
+        """Return the saved position of the loader that the program creates next, if any."""
         position = self._status.position
         saved = dict(enumerate(position.loaders))
         if not saved and position.order is not None:
             saved[0] = LoaderPosition(
                 order=position.order, epoch=position.epoch, items=position.samples, last_length=position.order.length
             )
-        saved_position = saved.get(len(self.sources))
+        return saved.get(len(self.sources))
+
+    def attach(self, source: Source) -> None:
+        """Register the source of a loader's batches, and restore its position. All ranks must call this method."""
+        self._status.require_open()
+        if not self._status.is_setting_up:
+            raise StateError("state.loader must be called before the loop begins")
+
+        saved_position = self.next_saved_position()
         if saved_position is not None and saved_position.order.id_column != source.order.id_column:
             raise StateError(
                 f"the saved loader had id_column={saved_position.order.id_column!r}, so its position means nothing to a"

@@ -76,8 +76,8 @@ def test_an_uninitialized_cache_is_not_other_data(tmp_path, full, width):
         return Subset(Cached(range(first, first + 2000), garbage=garbage, full=full, width=width), range(8))
 
     train(tmp_path, create(garbage=-1))
-    with pytest.raises(StateError, match=r"data\.dataset\.samples"):
-        train(tmp_path, create(garbage=-2, first=1))
+    with pytest.raises(StateError, match="field 0 of sample"):
+        train(tmp_path, create(garbage=-2, first=9))
     assert train(tmp_path, create(garbage=-2), total=3) == 3
     assert train(tmp_path, create(garbage=-3), total=4) == 4
 
@@ -92,21 +92,21 @@ def test_the_same_files_in_another_directory_are_not_other_data(tmp_path, monkey
     for number in range(40):
         path = Path(f"data/{number % 2}/{number}.txt")
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text("a")
+        path.write_text(chr(40 + 2 * number))
     run = tmp_path / "run"
     train(run, Files(list_files("data")))
     shutil.copytree("data", moved)
 
     files = list_files(moved)
-    relabeled = [*files[:20], (files[20][0], 1), *files[21:]]
+    relabeled = [(path, 1) for path, _ in files]
     for other in (files[::-1], relabeled):
         with pytest.raises(StateError, match="order of the samples counts"):
             train(run, Files(other))
-    Path(files[0][0]).write_text("b")
-    with pytest.raises(StateError, match="other data"):
-        train(run, Files(files))
-    Path(files[0][0]).write_text("a")
     assert train(run, Files(files), total=3) == 3
+    for path, _ in files:
+        Path(path).write_text("other contents")
+    with pytest.raises(StateError, match="other data"):
+        train(run, Files(files), total=3)
 
 
 def test_a_cache_on_disk_that_an_earlier_run_has_filled_is_not_other_data(tmp_path):
@@ -125,7 +125,7 @@ def test_other_tokens_in_a_memory_map_are_refused(tmp_path):
         return Transformed(np.memmap(tmp_path / str(token), dtype=np.int8))
 
     train(tmp_path / "run", create(1))
-    with pytest.raises(StateError, match=r"data\.samples differs"):
+    with pytest.raises(StateError, match="other data"):
         train(tmp_path / "run", create(2))
 
 

@@ -61,7 +61,7 @@ def train(path, *, data=range(8), epochs=2, pause_at=None, entries=None, above=N
 def test_the_sampler_of_another_experiment_is_refused_unless_it_is_accepted(tmp_path, arguments):
     assert train(tmp_path, **arguments(0))
     assert train(tmp_path, **arguments(0)) == []
-    with pytest.raises(StateError, match=r'sampler differs.*another path.*\["data"\]'):
+    with pytest.raises(StateError, match=r'sampler is .* but was .*another path.*\["data"\]'):
         train(tmp_path, **arguments(1))
     assert train(tmp_path, epochs=3, ignored=["data"], **arguments(1))
     assert train(tmp_path, epochs=4, **arguments(1))
@@ -69,7 +69,7 @@ def test_the_sampler_of_another_experiment_is_refused_unless_it_is_accepted(tmp_
 
 def test_another_drop_last_is_refused(tmp_path):
     train(tmp_path, data=range(7))
-    with pytest.raises(StateError, match="drop_last differs"):
+    with pytest.raises(StateError, match=r"drop_last is 'False'.* but was 'True'"):
         train(tmp_path, data=range(7), drop_last=False)
 
 

@@ -9,12 +9,12 @@ import torch.distributed as dist
 import raylaunch
 from raylaunch import StateError
 from raylaunch._internal.core.coordinator.run import Run
-from raylaunch.state import _seeds
+from raylaunch.state._experiment import seeds
 
 
 @pytest.fixture(autouse=True)
 def new_process(monkeypatch):
-    monkeypatch.setattr(_seeds, "_restored_seed", None)
+    monkeypatch.setattr(seeds, "_restored_seed", None)
 
 
 def train(path, seed=None, *, total=3, pause_at=None, **options):

@@ -18,7 +18,8 @@ import torch
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state import _tree
 from raylaunch.state._entries import objects
-from raylaunch.state._entries.restore import is_comparable, is_same, short_repr
+from raylaunch.state._entries.restore import is_comparable, is_same
+from raylaunch.state._experiment.table import describe_difference
 from raylaunch.state._messages import FRESH_START_ADVICE, summarize
 
 #: The end of the key of a setting that selects code, such as a class. Loading can't undo a change of such a setting.
@@ -79,8 +80,7 @@ def find_changes(*, saved: Mapping[str, Any], program: Mapping[str, Any]) -> dic
         group_key, _, name = key.rpartition(".")
         is_scheduled = name == "lr" and f"{group_key}.initial_lr" in program
         if key in saved and not is_scheduled and not is_same(value, _to_json(saved[key])):
-            shown_key = key.removesuffix(CODE_SUFFIX)
-            changes[key] = f"{shown_key} is {short_repr(value)} in the program, but was {short_repr(saved[key])}"
+            changes[key] = describe_difference(key.removesuffix(CODE_SUFFIX), saved=saved[key], program=value)
     return changes
 
 

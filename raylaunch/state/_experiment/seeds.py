@@ -13,7 +13,7 @@ import torch
 
 from raylaunch._client import has_program_seed
 from raylaunch._internal.failures.errors import StateError
-from raylaunch.state._run_link import is_new_run
+from raylaunch.state._experiment.table import refuses
 
 #: The seed with which a resume has last replaced the seed of torch's generator.
 _restored_seed: int | None = None
@@ -47,7 +47,7 @@ def record_restored_seed(*, replaced: int) -> None:
 
 def refuse_other_seed(seed: Any, *, saved: Collection[Any], policy: str, name: str = "torch's seed") -> None:
     """Raise `StateError` if a new run's chosen seed isn't among the `saved` seeds of a complete training run."""
-    if saved and seed not in saved and policy == "error" and is_new_run():
+    if saved and seed not in saved and refuses("seed", policy=policy):
         raise StateError(
             f"the saved training run is complete, and {name} was {next(iter(saved))}, so the program's {seed} would"
             " have no effect. For a new experiment, choose another path, or with Trainer another output_dir. For the"

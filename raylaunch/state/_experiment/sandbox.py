@@ -1,0 +1,97 @@
+"""Runs a data set's code in a fork, so that loading extra samples can't change, hang or crash the training.
+
+The fork's own memory is a copy. What it would share with the rank is cut off: positions in open files, connections,
+shared memory with its locks, and the files that Python would write, such as a cache. Code that needs these fails in the
+fork alone. A library that creates a file from C, as `torch.save` does, still succeeds, so a slow fork is left some time
+to finish its sample.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import mmap
+import multiprocessing
+import os
+import signal
+import stat
+import sys
+import threading
+import warnings
+from collections.abc import Callable, Iterable, Iterator
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from raylaunch._deadlines import Deadline
+
+#: A fork is killed after this many seconds.
+_LIFETIME = 5
+
+
+def start_fork(produce: Callable[[], Iterable[Any]]) -> Connection:
+    """Return a connection that receives the items of `produce()`. It ends early if the fork fails."""
+    reader, writer = multiprocessing.Pipe(duplex=False)
+    with writer, contextlib.suppress(OSError), warnings.catch_warnings():  # The node may lack the memory for a fork.
+        warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 warns of a fork's deadlocks, which end here.
+        pid = os.fork()
+        if pid == 0:
+            try:
+                _cut_off(kept_descriptor=writer.fileno())
+                for item in produce():
+                    writer.send(item)
+            finally:
+                os._exit(0)
+        threading.Thread(target=_reap, args=[pid], name="raylaunch-samples", daemon=True).start()
+    return reader
+
+
+def receive(connection: Connection, deadline: Deadline) -> Iterator[Any]:
+    """Yield the items that a fork has sent by the deadline, and close the connection."""
+    with connection, contextlib.suppress(EOFError, OSError):
+        while connection.poll(deadline.remaining):
+            yield connection.recv()
+
+
+def _reap(pid: int) -> None:
+    with contextlib.suppress(ChildProcessError):  # The program may reap all of its children itself.
+        os.waitpid(pid, 0)
+
+
+def _cut_off(*, kept_descriptor: int) -> None:
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    signal.alarm(_LIFETIME)
+    torch.set_num_threads(1)  # OpenMP's threads don't survive a fork.
+
+    for descriptor in {*map(int, os.listdir("/proc/self/fd"))} - {kept_descriptor}:
+        with contextlib.suppress(FileNotFoundError):  # The listing's own descriptor is closed.
+            _replace_descriptor(descriptor)
+
+    libc = ctypes.CDLL(None)
+    libc.signal(signal.SIGSEGV, libc._exit)  # noqa: SLF001 - a write to shared memory must leave no core dump
+    for line in Path("/proc/self/maps").read_bytes().splitlines():
+        addresses, permissions = line.split()[:2]
+        if permissions == b"rw-s":
+            start, end = (int(address, 16) for address in addresses.split(b"-"))
+            libc.mprotect(ctypes.c_void_p(start), ctypes.c_size_t(end - start), mmap.PROT_READ)
+    sys.addaudithook(_refuse_writes)
+
+
+def _replace_descriptor(descriptor: int) -> None:
+    """Open a file again, for reading and with a position of its own. Replace anything else with /dev/null."""
+    path = f"/proc/self/fd/{descriptor}"
+    mode = os.stat(path).st_mode
+    is_file = (stat.S_ISREG(mode) or stat.S_ISDIR(mode)) and descriptor not in (1, 2) and os.access(path, os.R_OK)
+    replacement = os.open(path, os.O_RDONLY) if is_file else os.open(os.devnull, os.O_RDWR)
+    if is_file and stat.S_ISREG(mode):
+        os.lseek(replacement, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
+    if replacement != descriptor:
+        os.dup2(replacement, descriptor)
+        os.close(replacement)
+
+
+def _refuse_writes(event: str, arguments: tuple[Any, ...]) -> None:
+    if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR) and arguments[0] != os.devnull:
+        raise PermissionError(f"this fork only compares samples, and may not write {arguments[0]}")
