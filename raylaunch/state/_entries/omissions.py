@@ -8,8 +8,8 @@ meta-learning. An optimizer outside the entries is therefore refused only when i
 when a saved scheduler changes its learning rate.
 
 A scheduler outside the entries may be left over, as from a search for the learning rate, so it is refused when it
-steps. In a loop over epochs, that may take a night. There, an optimizer's only scheduler is refused at once, unless it
-has stepped before the loop.
+steps. That may take a night, so an optimizer's only scheduler is refused at the first start, unless it has stepped
+before the loop.
 """
 
 from __future__ import annotations
@@ -68,7 +68,6 @@ class OmissionCheck:
         self._messages = messages
         self._finds_schedulers = finds_schedulers
         self._after_update = after_update
-        self._has_epochs = False
         #: The `last_epoch` of each scheduler that is in no entry, and that hasn't been seen to step.
         self._idle_schedulers: list[tuple[weakref.ref[LRScheduler], int]] = []
         self._checked_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
@@ -84,8 +83,7 @@ class OmissionCheck:
         self._step = 0
         self._left_gradient: LeftGradient | None = None
 
-    def begin(self, *, has_epochs: bool) -> None:
-        self._has_epochs = has_epochs
+    def begin(self) -> None:
         _running_checks.add(self)
         if self.is_enabled and self._finds_schedulers:
             self._first_ids = saved_ids_of(self.entries)
@@ -164,7 +162,7 @@ class OmissionCheck:
         for reference in unsaved:
             last_epoch = getattr(reference(), "last_epoch", 0)
             self._idle_schedulers.append((reference, last_epoch))
-            if self._has_epochs and self._messages.is_first_start and not has_saved_scheduler and last_epoch <= 0:
+            if self._messages.is_first_start and not has_saved_scheduler and last_epoch <= 0:
                 gc.collect()  # A scheduler that the program has dropped may remain in a reference cycle.
                 if reference() is not None:
                     self._refuse("scheduler", reference())

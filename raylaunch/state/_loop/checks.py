@@ -82,7 +82,7 @@ class StepChecks:
             status.position = replace(position, stage_totals=own_totals)
 
     def begin(self, *, has_storage: bool) -> None:
-        self.omissions.begin(has_epochs=self._status.kind == "epochs")
+        self.omissions.begin()
         # The global hook must not keep this object alive.
         hook = torch_private.hidden_from_dynamo(self.omissions.after_optimizer_step)
         self._optimizer_hook = register_optimizer_step_post_hook(hook)
