@@ -7,19 +7,11 @@ import contextlib
 import pytest
 
 from tests.frameworks.correct_programs import MODULES, PROGRAMS
-from tests.helpers.five_ways import Harness, Way, cases
+from tests.helpers.five_ways import Harness, cases
 
 pytestmark = pytest.mark.frameworks
 
 QUICK = ["trainer_with_lora"]
-#: The programs and ways that still go wrong. Delete a row when its fault is fixed.
-FAILURES = [
-    (
-        "resolved_configuration_in_the_data_set",
-        [Way.AGAIN],
-        "a job's id in the data set's options counts as other data",
-    ),
-]
 
 
 @pytest.fixture(scope="module")
@@ -28,7 +20,7 @@ def harness(tmp_path_factory):
         yield harness
 
 
-@pytest.mark.parametrize(("program", "way"), cases(PROGRAMS, quick=QUICK, failures=FAILURES))
+@pytest.mark.parametrize(("program", "way"), cases(PROGRAMS, quick=QUICK))
 def test_a_correct_program_gets_the_weights_of_its_undisturbed_run(harness, program, way):
     verdict = harness.judge(program, way)
     assert verdict.is_right, verdict.text

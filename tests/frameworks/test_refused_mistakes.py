@@ -259,8 +259,8 @@ def test_an_uninitialized_cache_is_accepted_but_other_samples_are_refused(tmp_pa
         assert new_run(value=1.0, garbage=-1.0, stopping_step=1, seed=0) == 1
     with pytest.raises(InterruptedError):
         new_run(value=1.0, garbage=-1.0, failing_step=3)
-    with pytest.raises(StateError, match=r"other data.*\.values"):
-        new_run(value=2.0, garbage=-1.0)
+    with pytest.raises(StateError, match=r'other data.*field x.*ignore_warnings=\["data"\]'):
+        new_run(value=2.0, garbage=-1.0, policy="saved")
     assert new_run(value=1.0, garbage=-2.0, seed=1) == 4
     if framework != "lightning":  # Another seed may continue a training, but doesn't get a finished training's weights.
         with pytest.raises(StateError, match=r'seed.*hyperparameter_policy="saved"'):
@@ -268,7 +268,7 @@ def test_an_uninitialized_cache_is_accepted_but_other_samples_are_refused(tmp_pa
         assert new_run(value=1.0, garbage=-2.0, seed=2, policy="saved") == 4
         with pytest.raises(StateError, match=r'4 steps.*limit is 3.*ignore_warnings=\["total"\]'):
             new_run(value=1.0, garbage=-2.0, seed=1, max_steps=3)
-        with pytest.raises(StateError, match="drop_last at a world size of 1 differs"):
+        with pytest.raises(StateError, match="drop_last at a world size of 1 is 'True'"):
             new_run(value=1.0, garbage=-2.0, seed=1, drop_last=True)
         assert new_run(value=1.0, garbage=-2.0) == 4  # This seed has begun the training.
         assert new_run(value=1.0, garbage=-2.0, seed=2, max_steps=5) == 5

@@ -798,7 +798,7 @@ def test_a_new_run_loads_resized_embeddings_and_reports_other_data(cluster):
     with pytest.raises(StateError, match="output_dir"):
         run(cluster, "a", "line", kind="new_token", max_steps=2, length=17)
     begin_another_run(cluster)
-    options = {"hyperparameter_policy": "saved"}
+    options = {"ignore_warnings": ["data"]}
     result = run(cluster, "a", "line", kind="new_token", max_steps=2, length=17, options=options)
     assert result["weights"] == expected["weights"]
     assert any("data has changed" in message for message in cluster.messages)

@@ -303,19 +303,11 @@ def _compare(result: Any, straight: _Finished, *, way: Way, exception: Differs |
     return Verdict(is_right=False, text=f"differs: by {difference:.2g}")
 
 
-def cases(
-    programs: Sequence[Program], *, quick: Collection[str], failures: Sequence[tuple[str, Collection[Way], str]]
-) -> list[Any]:
-    """Return pytest's parameters for all programs and ways. Only the `quick` programs are in the first tier.
-
-    Each of the expected `failures` has a program's name, its ways that go wrong, and the reason.
-    """
-    reasons = {(name, way): reason for name, ways, reason in failures for way in ways}
-    assert {*quick, *(name for name, _ in reasons)} <= {program.name for program in programs}
+def cases(programs: Sequence[Program], *, quick: Collection[str]) -> list[Any]:
+    """Return pytest's parameters for all programs and ways. Only the `quick` programs are in the first tier."""
+    assert set(quick) <= {program.name for program in programs}
     parameters = []
     for program, way in itertools.product(programs, Way):
         marks = [] if program.name in quick else [pytest.mark.nightly]
-        if (program.name, way) in reasons:
-            marks.append(pytest.mark.xfail(reason=reasons[program.name, way], raises=AssertionError, strict=True))
         parameters.append(pytest.param(program, way, marks=marks, id=f"{program.name}-{way.value}"))
     return parameters

@@ -1,8 +1,8 @@
 """Loads a few samples of a data set, reduces each of their fields to a *fingerprint*, and compares fingerprints.
 
 Two forks load the samples in different orders, with the same seeds for the global generators. A field counts only if
-both forks agree on it, so noise from the data set's own generator, or a time, doesn't count. A fingerprint is a norm
-and a few random projections, because a hash couldn't forgive another node's rounding.
+both forks agree on it, so noise from the data set's own generator, or a time, doesn't count. A fingerprint is a
+tolerance and a few random projections, because a hash couldn't forgive another node's rounding.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _MAX_FIELDS = 16
 #: A larger field is read with a stride.
 _MAX_NUMBERS = 4096
 _PROJECTION_COUNT = 4
-#: A difference below this fraction of a field's norm counts as rounding.
+#: A difference below this fraction of a field's norm counts as rounding, or as that of another decoder of images.
 _ROUNDING = 0.01
 #: The correlation above which a field may be the saved field with noise, or on another scale.
 _RELATED = 0.5
@@ -59,15 +59,12 @@ def load_fingerprints(dataset: Any, deadline: Deadline) -> tuple[dict[str, Finge
 
 
 def find_other_samples(program: Fingerprints, *, saved: Fingerprints) -> list[str]:
-    """Return the indices of the samples that differ by more than rounding, unless only one of several differs."""
-    indices = [index for index in program if index in saved]
-    others = [
+    """Return the indices of the samples that differ by more than rounding."""
+    return [
         index
-        for index in indices
-        if np.abs(np.subtract(program[index], saved[index])).max() > _ROUNDING * program[index][0]
+        for index, (tolerance, *projections) in program.items()
+        if index in saved and not np.allclose(projections, saved[index][1:], rtol=1e-9, atol=tolerance)
     ]
-    # Another node's rounding may push a value over a threshold, such as that of a random crop or a class.
-    return others if len(others) > 1 or others == indices else []
 
 
 def is_related(program: Fingerprints, *, saved: Fingerprints) -> bool:
@@ -87,7 +84,7 @@ def _load(dataset: Any, indices: list[int]) -> Iterator[tuple[int, tuple[dict[st
         used_names.update(frame.f_code.co_names)
 
     # NumPy keeps the numbers of its legacy generator equal in all releases.
-    projections = np.random.RandomState(0).standard_normal((_PROJECTION_COUNT, _MAX_NUMBERS))
+    weights = np.random.RandomState(0).standard_normal((_PROJECTION_COUNT, _MAX_NUMBERS))
     for index in indices:
         seed_cpu_generators(index % 2**32)
         sys.settrace(record_names)
@@ -96,13 +93,16 @@ def _load(dataset: Any, indices: list[int]) -> Iterator[tuple[int, tuple[dict[st
 
         fields = sample if isinstance(sample, Mapping | tuple) else [sample]
         fields = fields if isinstance(fields, Mapping) else dict(enumerate(fields))
-        fingerprints = {}
-        for name in list(fields)[:_MAX_FIELDS]:
-            numbers = np.concatenate([[], *map(_thinned, _numbers(fields[name]))])
-            numbers = np.nan_to_num(_thinned(numbers), posinf=0, neginf=0)
-            projected = (projections[:, : len(numbers)] * numbers).sum(axis=1)
-            fingerprints[str(name)] = [float(np.sqrt(np.square(numbers).sum())), *projected.tolist()]
+        fingerprints = {str(name): _fingerprint(fields[name], weights) for name in list(fields)[:_MAX_FIELDS]}
         yield index, (fingerprints, not used_names.isdisjoint(_SEEDING_NAMES))
+
+
+def _fingerprint(value: Any, weights: np.ndarray[Any, Any]) -> list[float]:
+    arrays = [_thinned(array) for array in _numbers(value)]
+    numbers = np.nan_to_num(_thinned(np.concatenate([[], *arrays])), posinf=0, neginf=0)
+    is_exact = all(array.dtype.kind == "i" for array in arrays)  # Labels and tokens aren't rounded.
+    tolerance = 0.0 if is_exact else _ROUNDING * float(np.sqrt(np.square(numbers).sum()))
+    return [tolerance, *(weights[:, : len(numbers)] * numbers).sum(axis=1).tolist()]
 
 
 def _thinned(numbers: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
@@ -119,7 +119,8 @@ def _numbers(value: Any) -> Iterator[np.ndarray[Any, Any]]:
         value = value.rpartition("/")[2].encode(errors="replace")  # Each job may copy its files to another directory.
 
     if isinstance(value, torch.Tensor):
-        yield value.detach().to_dense().real.double().flatten().numpy()
+        tensor = value.detach().to_dense().real.flatten()
+        yield (tensor.float() if tensor.is_floating_point() else tensor).numpy()  # NumPy lacks bfloat16.
     elif isinstance(value, bytes):
         yield np.frombuffer(value, np.uint8)
     elif isinstance(value, list | tuple):

@@ -12,18 +12,6 @@ from tests.helpers.five_ways import Harness, Program, Way, cases
 from tests.unit.state.correct_programs import MODULES, PROGRAMS
 
 QUICK = ["vocabulary_and_padded_tokens", "data_set_from_a_restored_number"]
-#: The programs and ways that still go wrong. Delete a row when its fault is fixed.
-FAILURES = [
-    ("arguments_with_an_output_directory", [Way.AGAIN], "a job's id in the data set's options counts as other data"),
-    (
-        "vocabulary_and_padded_tokens",
-        [Way.REQUEUED, Way.RESIZED, Way.AGAIN],
-        "a list in the order of a set counts as other data, although the samples are the same",
-    ),
-    ("unseeded_rate_finder", [Way.REQUEUED, Way.RESIZED], "a requeued job is refused for the rate that it has found"),
-    ("batch_size_for_each_rank", [Way.RESIZED], "a global batch that follows the world size is refused"),
-    ("stages_with_a_drawn_seed", [Way.REQUEUED, Way.RESIZED], "the finished first stage is refused for its seed"),
-]
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +20,7 @@ def harness(tmp_path_factory):
         yield harness
 
 
-@pytest.mark.parametrize(("program", "way"), cases(PROGRAMS, quick=QUICK, failures=FAILURES))
+@pytest.mark.parametrize(("program", "way"), cases(PROGRAMS, quick=QUICK))
 def test_a_correct_program_gets_the_weights_of_its_undisturbed_run(harness, program, way):
     verdict = harness.judge(program, way)
     assert verdict.is_right, verdict.text
