@@ -6,7 +6,7 @@ with its own, before the function starts.
 
 The driver's first run is refused for any difference, and for an assignment in a loop around the run, as in a sweep.
 Nobody may be watching a later run, and the driver may only have updated a timer. So that run is refused only if the
-ranks' code takes a value that differs.
+ranks' code takes a part that differs. Code that passes an object on, or calls its method, takes the whole object.
 
 The *script* is the user's code on the driver's stack, together with the user's functions that this code calls.
 """
@@ -22,7 +22,6 @@ import os
 import re
 import sys
 import traceback
-import warnings
 from collections import Counter, defaultdict
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
@@ -43,11 +42,11 @@ from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.own_code import PYTHON, is_own_code, library_of
 
 _LEAVES = CONSTANT_TYPES - {tuple}
-#: For the key of a variable, the paths through which the ranks' code takes values, each with `Use.is_command`.
-_Paths = dict[Any, set[tuple[tuple[str, ...], bool]]]
-_WHOLE_OBJECT = ((), False)
+#: For the key of a variable, the paths through which the ranks' code takes values.
+_Paths = dict[Any, set[tuple[str, ...]]]
+_WHOLE_OBJECT = ()
 #: Whether a run of this driver has got past the checks of its call. Nobody may be watching the driver's later runs, so
-#: only certain knowledge refuses them. `driver/outcome.py` sets this variable.
+#: a harmless difference doesn't refuse them. `driver/outcome.py` sets this variable.
 has_driver_trained = False
 
 
@@ -55,10 +54,9 @@ class Change(NamedTuple):
     """A possible change of a variable, which the ranks' modules would miss."""
 
     place: str
-    fingerprint: str
     is_swept: bool
-    #: The parts that a rank compares. Each has its path, its fingerprint, and whether a difference refuses the run.
-    parts: list[tuple[tuple[str, ...], str, bool]]
+    #: The driver's fingerprints of the parts that a rank compares, by their paths.
+    parts: dict[tuple[str, ...], str]
 
 
 #: The modules and variables that the script may change. The value is None unless the ranks' modules would miss that.
@@ -81,23 +79,13 @@ def find_changes(call: Any, pickler: ImportedObjectsMixin) -> Changes:
     return changes
 
 
-def _describe_change(value: Any, uses: list[Use], *, paths: set[tuple[tuple[str, ...], bool]]) -> Change:
+def _describe_change(value: Any, uses: list[Use], *, paths: set[tuple[str, ...]]) -> Change:
     """Combine the script's uses that may change a variable with the paths through which the ranks take its values."""
-    full_hash = _fingerprint(value)
-    if not has_driver_trained:
-        assigned = [use for use in uses if use.is_in_running_loop and use.action in (ASSIGN, UPDATE)]
-        taken = [path for path, is_command in paths if not is_command]
-        swept = [use for use in assigned if any(_overlaps(use.path, path) for path in taken)]
-        return Change((swept or uses)[0].place, full_hash, is_swept=bool(swept), parts=[((), full_hash, True)])
-
-    # An object that only its own methods change, such as a timer, may be passed around without being read.
-    may_be_record = all(use.action == CALL for use in uses) and not hasattr(type(value), "keys")
-    parts = []
-    for path, is_command in paths:
-        part = _part(value, path)
-        is_certain = not is_command and (type(part) in CONSTANT_TYPES or not may_be_record)
-        parts.append((path, full_hash if part is value else _fingerprint(part), is_certain))
-    return Change(uses[0].place, full_hash, is_swept=False, parts=parts)
+    if has_driver_trained:
+        return Change(uses[0].place, is_swept=False, parts={path: _fingerprint(_part(value, path)) for path in paths})
+    assigned = [use for use in uses if use.is_in_running_loop and use.action in (ASSIGN, UPDATE)]
+    swept = [use for use in assigned if any(_overlaps(use.path, path) for path in paths)]
+    return Change((swept or uses)[0].place, is_swept=bool(swept), parts={_WHOLE_OBJECT: _fingerprint(value)})
 
 
 def _overlaps(assigned: tuple[str, ...], taken: tuple[str, ...]) -> bool:
@@ -125,19 +113,14 @@ def refuse_missed_changes(changes: Changes) -> None:
         if not change or not own_module:
             continue
         own = vars(own_module).get(name)
-        parts = change.parts if _fingerprint(own) != change.fingerprint else []
-        differences = [is_certain for path, drivers, is_certain in parts if _fingerprint(_part(own, path)) != drivers]
-        problem = "gets a value for each run" if change.is_swept else "has other values"
-        message = (
-            f"{name!r} of the module {module} {problem} in the driver, which may have changed it at {change.place}. A"
-            " rank imports the module afresh, so its modules would train without that change. Move the change into the"
-            " function, and pass its values in `args`, or launch the script with `raylaunch run`. If the rank's own"
-            f" values are right, add this line to the function: `from {module} import {name} as _`"
-        )
-        if change.is_swept or any(differences):
-            raise ConfigError(message)
-        if differences:
-            warnings.warn(message, stacklevel=1)
+        if change.is_swept or any(_fingerprint(_part(own, path)) != part for path, part in change.parts.items()):
+            problem = "gets a value for each run" if change.is_swept else "has other values"
+            raise ConfigError(
+                f"{name!r} of the module {module} {problem} in the driver, which may have changed it at {change.place}."
+                " A rank imports the module afresh, so its modules would train without that change. Move the change"
+                " into the function, and pass its values in `args`, or launch the script with `raylaunch run`. If the"
+                f" rank's own values are right, add this line to the function: `from {module} import {name} as _`"
+            )
 
 
 def _script_uses() -> list[Use]:
@@ -235,7 +218,7 @@ def _follow(call: Any, pickler: ImportedObjectsMixin, libraries: set[str | None]
             ]
             for use in own_uses:
                 path = use.path[:-1] if use.action == CALL else use.path
-                paths[_key(use)].update([] if use.action in (ASSIGN, UPDATE) else [(path, use.is_command)])
+                paths[_key(use)].update([] if use.action in (ASSIGN, UPDATE) else [path])
             handled.update((_key(use), use.path, use.action) for use in own_uses)
             handled.update(_taken_over(uses) if is_copy or origin == "call" else ())
             # A module matters as a whole only if it is passed on. The closure leads to a decorated function.

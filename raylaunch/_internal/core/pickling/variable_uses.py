@@ -52,8 +52,6 @@ class Use:
     is_attribute: bool
     #: Whether the function has its own import statement for the first name of the expression.
     is_imported: bool
-    #: Whether the expression calls a method, and drops its result.
-    is_command: bool = False
     #: Whether each pass of a `for` loop around the frame's current line performs the statement, with a computed value.
     is_in_running_loop: bool = False
 
@@ -71,9 +69,6 @@ def find_uses(
     local_names -= {name for node in nodes if isinstance(node, ast.Global) for name in node.names}
     imports = dict(_imports(nodes, package=variables.get("__package__")))
     actions = dict(_actions(nodes))
-    dropped = [node.value for node in nodes if isinstance(node, ast.Expr)]
-    dropped += [node.context_expr for node in nodes if isinstance(node, ast.withitem) and not node.optional_vars]
-    commands = {node.func for node in dropped if isinstance(node, ast.Call)}
     loop_lines = _lines_of_loops(nodes, around=current_line)
     for scope, name in imports.values():
         yield Use(
@@ -94,7 +89,6 @@ def find_uses(
             flags = {
                 "is_attribute": scope is not first_scope,
                 "is_imported": root in imports,
-                "is_command": node in commands and bool(path),
                 "is_in_running_loop": node.lineno in loop_lines,
             }
             yield Use(scope, name, scope[name], path=tuple(path), action=action, place=f"{file}:{node.lineno}", **flags)

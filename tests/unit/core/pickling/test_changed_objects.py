@@ -70,19 +70,15 @@ ACCEPTED = {
 }
 
 PROJECT = """
-import collections, contextlib, dataclasses, types
+import collections, dataclasses, types
 class Timer:
     def __init__(self): self.seconds = {}
     def add(self, name, seconds): self.seconds[name] = self.seconds.get(name, 0) + seconds
-    def summary(self): return str(self.seconds)
-    @contextlib.contextmanager
-    def measure(self, name):
-        yield
-        self.add(name, 1)
 @dataclasses.dataclass
 class Config:
     rate: int = 1
     def merge(self, **values): vars(self).update(values)
+    def apply_to(self, target): target.update(rate=self.rate)
 class Node(dict):
     __getattr__ = dict.__getitem__
     def merge(self, **values): self.update(values)
@@ -97,20 +93,12 @@ def build(given): return given.rate
 CORRECT_DRIVERS = {
     "timer_is_written": ("", "timer.add('run', 1)", "timer.seconds['step'] = 1"),
     "timer_is_called": ("", "timer.add('run', 1)", "timer.add('step', 1)"),
-    "timer_is_entered": ("", "timer.add('run', 1)", "with timer.measure('step'): pass"),
-    "timer_is_shown": ("", "timer.add('run', 1)", "print(timer.summary(), timer.seconds)"),
-    "timer_is_passed_on": ("", "timer.add('run', 1)", "types.SimpleNamespace(timer=timer)"),
-    "timer_is_assigned_to": ("", "timer.seconds['run'] = rate", "timer.add('step', 1)"),
-    "timer_is_reset": ("timer.seconds.clear()", "timer.add('run', 1)", "timer.add('step', 1)"),
     "counter": ("", "counts['runs'] += 1", "counts['steps'] += 1; print(counts['steps'])"),
     "number": ("", "project.RUNS += 1", "project.RUNS += 1"),
-    "list_of_results": ("", "history.append(rate)", "history.extend([1])"),
+    "list_of_results": ("", "history.append(rate)", "history.append(1)"),
     "other_attribute": ("", "cfg.best = rate", "assert cfg.rate == cfg.solver.rate"),
     "other_key": ("", "table['best'] = rate", "assert table['rate']"),
     "constant_default": ("cfg.rate = 1", "", "assert cfg.rate"),
-    "records_before_and_after": ("project.RUNS = rate - 1", "history.append(rate)", "print(len(history))"),
-    "timer_in_a_local_variable": ("", "timer.add('run', 1)", "mine = timer; mine.add('step', 1)"),
-    "timer_as_a_default": ("", "timer.add('run', 1)", "(lambda clock=timer: clock.add('step', 1))()"),
     "loop_sets_another_attribute": ("cfg.best = rate - 1 or None", "", "assert build(cfg.solver)"),
     "restored": ("", "cfg.solver.rate += 1; cfg.solver.rate -= 1", "assert cfg.rate"),
 }
@@ -134,9 +122,12 @@ SWEEPS = {
     "replaced_object": ("project.config = Config(rate)", "project.config.rate", 0),
     "decay": ("cfg.solver.rate *= rate", "cfg.solver.rate", 0),
     "modules_change_it_too": ("set_rate(rate)", "setattr(cfg, 'best', 0) or cfg.rate", 1),
+    "own_method_and_passed_on": ("config.merge(rate=rate)", "build(config)", 1),
+    "own_method_and_local_variable": ("config.merge(rate=rate)", "(mine := config) and mine.rate", 1),
+    "own_method_and_default": ("config.merge(rate=rate)", "(lambda given=config: given.rate)()", 1),
+    "own_method_and_dropped_result": ("config.merge(rate=rate)", "{}; config.apply_to(rate)", 1),
+    "assignment_and_dropped_result": ("config.rate = rate", "{}; config.apply_to(rate)", 0),
 }
-#: Nothing tells this sweep from "timer_is_passed_on".
-DOUBTFUL_SWEEP = ("config.merge(rate=rate)", "", "build(config)")
 DRIVER = """
 import project, {name}_engine as engine
 from __main__ import launch
@@ -186,7 +177,7 @@ def outcomes(tmp_path_factory):
     scripts = {name: script for name, (script, _) in REFUSED.items()} | ACCEPTED
     files = {f"{name}_script": HEAD + script for name, script in scripts.items()}
     sweeps = {name: (change, "", f"rate = {read}") for name, (change, read, _) in SWEEPS.items()}
-    drivers = {f"twice_{name}": parts for name, parts in (CORRECT_DRIVERS | sweeps | {"doubt": DOUBTFUL_SWEEP}).items()}
+    drivers = {f"twice_{name}": parts for name, parts in (CORRECT_DRIVERS | sweeps).items()}
     for name, (before, after, body) in drivers.items():
         files[f"{name}_script"] = DRIVER.format(name=name, before=before, after=after)
         files[f"{name}_engine"] = ENGINE.format(body=body)
@@ -209,13 +200,6 @@ def test_a_correct_script_runs_without_a_warning(outcomes, name):
 
 @pytest.mark.parametrize("name", CORRECT_DRIVERS)
 def test_a_drivers_own_records_do_not_end_its_second_run(outcomes, name):
-    first, second = outcomes[f"twice_{name}"]
-    assert first == "trained"
-    assert second.startswith("trained")
-
-
-@pytest.mark.parametrize("name", ["timer_is_written", "counter", "other_attribute"])
-def test_a_change_that_the_ranks_do_not_read_needs_no_warning(outcomes, name):
     assert outcomes[f"twice_{name}"] == ["trained", "trained"]
 
 
@@ -223,7 +207,3 @@ def test_a_change_that_the_ranks_do_not_read_needs_no_warning(outcomes, name):
 def test_a_sweep_never_trains_with_the_default_instead_of_its_value(outcomes, name):
     is_refused = [outcome.startswith("train_fn is refused") for outcome in outcomes[f"twice_{name}"]]
     assert is_refused == [SWEEPS[name][2] == 0, True]
-
-
-def test_a_doubtful_change_is_named_in_a_warning(outcomes):
-    assert outcomes["twice_doubt"][1].startswith("trained with a warning: 'config' of the module project")
