@@ -22,6 +22,7 @@ from raylaunch._internal.private_apis import ray_private
 
 #: The variable in which a user lists the refusals that don't apply to the program.
 ALLOW = "RAYLAUNCH_ALLOW"
+_NUMBERS = {"rank", "local_rank", "node_rank", "world_size", "local_world_size"}
 _SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 
 
@@ -58,7 +59,7 @@ def refuse_drivers_context(sent_names: Collection[str], environ: Mapping[str, st
 
     The pickler can refuse a `Context`, but not a number, so this function follows the assignments in the source.
     A score that the driver has computed on the context's device is harmless, but looks the same. So the driver's later
-    runs are refused only for a value that has passed through no other call.
+    runs aren't refused for a value that has passed through another call, unless the code also names a rank or a size.
 
     Args:
         sent_names: The names of the global and enclosing variables that were pickled with the function.
@@ -78,8 +79,9 @@ def _find_context_value(sent_names: Collection[str], *, through_calls: bool) -> 
     """Return a message about a variable that comes from the driver's context, and that the ranks receive."""
     running_lines = {caller.frame.f_code: caller.lineno for caller in inspect.stack(context=0)}
     for calls in list(current.driver_calls):
+        has_numbers = any(_NUMBERS.intersection(code.co_names) for code, _, is_script in calls if is_script)
         for code, line, is_script in calls:
-            names, is_returned = _follow_value(code, line, through_calls=through_calls)
+            names, is_returned = _follow_value(code, line, through_calls=through_calls or has_numbers)
             is_class_body = code.co_name != "<module>" and not code.co_flags & inspect.CO_OPTIMIZED
             # If this code is waiting for the run, its current statement names the run's arguments.
             statements = [node for node in _statements(code) if _spans(node, running_lines.get(code, 0))]

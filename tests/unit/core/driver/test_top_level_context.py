@@ -89,9 +89,12 @@ def test_a_context_that_serves_only_the_driver_is_accepted(execute, text):
         "value = get_context().rank" + USE,
         "context = get_context()\nrank = context.rank\nvalue = 42 + rank" + USE,
         "value = get_rank()" + USE,
+        "value = max(1, 64 // get_context().world_size)" + USE,
+        "value = int(get_rank())" + USE,
+        "value = get_context().device" + USE,
     ],
 )
-def test_a_later_run_is_refused_for_a_plain_value_of_the_context(execute, text):
+def test_a_later_run_is_refused_for_a_value_of_the_context(execute, text):
     changed_objects.has_driver_trained = True
     with pytest.raises(raylaunch.ConfigError, match=r"get_context.*train\.py:\d+"):
         execute(text)
