@@ -26,8 +26,9 @@ from collections.abc import Callable
 MARKER_SUFFIX = ".relay"
 #: The capacity of a pipe on Linux, in bytes.
 _PIPE_BYTES = 1 << 16
-#: A write that has taken this many seconds counts as hanging.
-STALL_SECONDS = 2.0
+#: A write that has taken this many seconds counts as hanging. A healthy disk can need several seconds while it
+#: flushes a checkpoint, and that must cost no output.
+STALL_SECONDS = 10.0
 #: Of the output that arrives while a write hangs, this many bytes at the end are kept. Linux may fill only half of
 #: each page of a pipe, so the number must be well below half of the capacity.
 KEPT_BYTES = _PIPE_BYTES // 4

@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -69,14 +70,27 @@ def test_a_failing_or_hanging_disk_stops_no_requeued_job(tmp_path, monkeypatch, 
     assert "/failing" in message.text
 
 
-def test_a_hanging_log_blocks_no_print_and_later_gets_the_end_of_the_output(tmp_path):
-    """The log is a pipe that nobody reads until the rank has exited."""
+def start_printing_rank(directory):
+    """The rank's log is a pipe, which blocks until the test reads it."""
     program = (
         "from raylaunch._internal.core.rank.rank_setup import relay_output\n"
-        f"relay_output({str(tmp_path)!r})\n"
+        f"relay_output({str(directory)!r})\n"
         "for number in range(500): print(f'{number:2100}')"
     )
-    with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE) as rank:
+    return subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE)
+
+
+@pytest.mark.nightly
+def test_a_slow_log_loses_no_output(tmp_path):
+    with start_printing_rank(tmp_path) as rank:
+        first = rank.stdout.readline()
+        time.sleep(5)  # This is the disk's delay.
+        assert list(map(int, [first, *rank.stdout])) == list(range(500))
+
+
+@pytest.mark.nightly
+def test_a_hanging_log_blocks_no_print_and_later_gets_the_end_of_the_output(tmp_path):
+    with start_printing_rank(tmp_path) as rank:
         assert rank.wait(LONGEST) == 0
         numbers = rank.stdout.read().split()
     assert numbers[:2] == [b"0", b"1"]
