@@ -109,7 +109,13 @@ def test_a_run_restarts_and_saves_without_its_log_directory(one_node, tmp_path, 
         driver.send_signal(signal.SIGINT)
         eventually(lambda: raylaunch.State.checkpoints(tmp_path / "checkpoints"), "the checkpoint")
         disk.thaw()  # Linux lets no process exit while one of its threads waits for a frozen disk.
-        driver.wait(LONGEST)
+        exit_code = driver.wait(LONGEST)
+        if kind in ("script", "terminal"):
+            assert exit_code == 130
+        else:
+            # Python 3.11 turns its death by SIGINT into 1 if an exit handler defines a dataclass, as Ray 2.60's does.
+            assert exit_code in (-signal.SIGINT, 1)
+            eventually(lambda: "\nKeyboardInterrupt\n" in console.read_text(), "the driver's exception")
         assert "saved step" in console.read_text()
 
 
