@@ -91,6 +91,14 @@ def _without_late_warnings() -> None:
             finalizer.detach()
 
 
+@pytest.fixture(autouse=True)
+def _without_earlier_stages() -> None:
+    """Keep a training from leaving a note in the path of an earlier test, whose server may be gone."""
+    seeds = sys.modules.get("raylaunch.state._experiment.seeds")
+    if seeds is not None:
+        seeds._stages = seeds._Stages()
+
+
 @pytest.fixture
 def empty_machine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """Also hide the runs and clusters of earlier tests. The value is the test's RAY_TMPDIR."""

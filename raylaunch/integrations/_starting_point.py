@@ -12,6 +12,7 @@ from raylaunch.state import SavedState
 from raylaunch.state._experiment.data import LOADER_PREFIX, SAME_DATA_ADVICE, find_other_data
 from raylaunch.state._experiment.table import Table, refuses
 from raylaunch.state._run_link import is_new_run, is_restart
+from raylaunch.state._sources import describe_skip
 
 
 def is_restart_of(run_id: str | None) -> bool:
@@ -54,6 +55,11 @@ def announce_abandoned_copy(checkpoint: object, *, path: object, consequence: st
         f" The checkpoints that raylaunch has written there {consequence}",
         topic=f"abandoned {path}",
     )
+
+
+def announce_skip(path: object, *, step: int, saved_at: float | None, advice: str, anew: str = "another path") -> None:
+    message = describe_skip(path, progress=f"{step} steps", saved_at=saved_at, advice=advice, anew=anew)
+    warn_once(message, topic=f"skipped {path}")
 
 
 def check_same_data(

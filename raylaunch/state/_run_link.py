@@ -34,7 +34,9 @@ class RunLink:
     def __init__(self, path: str | os.PathLike[str] | None, *, number: int = 0) -> None:
         self._client = Client()
         self._number = 0 if path is not None else number
-        self._path = "" if path is None else without_password(absolute_path(path))  # The journal records the path.
+        #: The absolute path, which may contain a password.
+        self.url = None if path is None else absolute_path(path)
+        self._path = without_password(self.url or "")  # The journal records the path.
 
     def open(self) -> None:
         """Record that the program has opened the path."""

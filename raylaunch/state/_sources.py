@@ -6,8 +6,9 @@
 from __future__ import annotations
 
 import functools
+import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raylaunch._internal.failures.errors import CheckpointError, StateError
@@ -15,6 +16,7 @@ from raylaunch._public import set_public_module
 from raylaunch.state import _tree
 from raylaunch.state._candidates import CheckpointId, SnapshotId, candidates
 from raylaunch.state._checkpoints.checksums import UnreadableError
+from raylaunch.state._checkpoints.urls import without_password
 from raylaunch.state._format import Leaf, Structure
 from raylaunch.state._peers import PeerGroup
 from raylaunch.state._run_link import agree_on_new_run
@@ -51,6 +53,7 @@ class SavedState:
     #: The keys of the optimizers that divide their state among the ranks. If there are any, a resume needs
     #: `world_size` ranks.
     divided_optimizers: frozenset[str] = frozenset()
+    _saved_at: float = field(default=0.0, repr=False, compare=False)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -180,7 +183,23 @@ def summarize_structure(structure: Structure, *, in_memory: bool) -> SavedState:
         in_memory=in_memory,
         values={key: value for key, value in values if not isinstance(value, (Leaf, _tree.Placeholder))},
         divided_optimizers=structure.divided_optimizers,
+        _saved_at=structure.saved_at,
     )
+
+
+def saved_time(saved: SavedState) -> float:
+    """Return `Structure.saved_at`, which isn't public, because it is exact only for a final checkpoint."""
+    return saved._saved_at  # noqa: SLF001
+
+
+def describe_skip(
+    path: object, *, progress: str, saved_at: float | None, advice: str, anew: str = "another path"
+) -> str:
+    """Return the one line with which State and the integrations skip a training. The date decides nothing."""
+    place = "in memory" if path is None else f"in {without_password(str(path))}"
+    date = "" if saved_at is None else time.strftime(" (saved on %Y-%m-%d at %H:%M %Z)", time.localtime(saved_at))
+    anew_advice = "" if path is None else f"To train anew, choose {anew}. "
+    return f"TRAINING SKIPPED: the training {place} is already complete, after {progress}{date}. {anew_advice}{advice}"
 
 
 set_public_module("raylaunch.state", SavedState)

@@ -44,8 +44,7 @@ def check_skipped_training(
         ignored=options["ignore_warnings"],
     )
     policy = options["hyperparameter_policy"]
-    if seed.is_chosen:
-        refuse_other_seed(seed.value, saved=progress.seeds, policy=policy)
+    refuse_other_seed(seed.choice, saved=progress.seeds, policy=policy, path=path)
     if not refuses("batch", policy=policy):
         return
 

@@ -8,6 +8,7 @@ checkpoint is never loaded.
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -20,6 +21,7 @@ from raylaunch.integrations._common import warn_once
 from raylaunch.integrations._fallback import FallbackSaver
 from raylaunch.integrations._starting_point import (
     announce_abandoned_copy,
+    announce_skip,
     is_new_choice,
     is_restart_of,
     warn_if_request_is_superseded,
@@ -180,8 +182,10 @@ class CheckpointFallback:
             )
         has_all_steps = has_reached_max_steps(trainer, step=checkpoint.get("step", 0))
         is_complete = trainer.should_stop or has_all_steps or 0 < (trainer.max_epochs or 0) <= trainer.current_epoch
-        if is_complete and self._seed.is_chosen:
-            refuse_other_seed(self._seed.value, saved=checkpoint.get("seeds", ()), policy=policy)
+        if is_complete and checkpoint:
+            refuse_other_seed(self._seed.choice, saved=checkpoint.get("seeds", ()), policy=policy)
+            advice = "It has been stopped" if trainer.should_stop else "To train longer, raise max_epochs or max_steps"
+            announce_skip(self._path, step=checkpoint["step"], saved_at=checkpoint.get("saved_at"), advice=advice)
 
     def record(self, filepath: Any) -> None:
         """Add a checkpoint to the index, after all ranks have written it."""
@@ -190,6 +194,7 @@ class CheckpointFallback:
         newest = {
             "url": url,
             "step": trainer.global_step,
+            "saved_at": time.time(),
             "max_steps": trainer.max_steps,
             "begun_epochs": self._begun_epochs,
             "seeds": with_seed(self._resumed_checkpoint.get("seeds", ()), self._seed),

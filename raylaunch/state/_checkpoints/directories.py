@@ -16,6 +16,9 @@ id, so each State generates a random *writer id* and includes it in its director
 directories with its own writer id and the *inherited* directories, which already existed when the State first listed
 the path.
 
+An empty file `.followed-PATH-LATER` says that a process has gone on from this checkpoint to train in the path with the
+hash `LATER` (see `_experiment/seeds.py`). Like the notes of `ownership.py`, it means nothing in a copy on another path.
+
 `ownership.py` decides whose checkpoints count.
 """
 
@@ -157,6 +160,21 @@ class DirectoryManager:
             for directory, notes in self._survey().notes_by_directory.items():
                 if claim in notes:
                     self._files.remove_file(self._path_of(directory, claim))
+
+    def add_follower(self, tag: str) -> None:
+        """Record that a later training has followed the newest step. Call this method after `checkpoints`."""
+        if self._kinds:
+            self._files.write(f"{self._final_name()}/.followed-{self._path_tag}-{tag}", b"")
+
+    def followers(self) -> set[str]:
+        """Return the arguments of `add_follower` for the newest step. Call this method after `checkpoints`."""
+        prefix = f".followed-{self._path_tag}-"
+        entries = self._files.entries(self._final_name()) if self._kinds else []
+        return {entry.name.removeprefix(prefix) for entry in entries if entry.name.startswith(prefix)}
+
+    def _final_name(self) -> str:
+        """Return the newest step's first permanent checkpoint, which no `save` below a skipped loop displaces."""
+        return max(self._kinds, key=lambda checkpoint: (checkpoint.step, self._kinds[checkpoint] == "permanent")).name
 
     def new_name(self, step: int) -> str:
         """Return a name for a checkpoint that sorts after the names of all checkpoints of the same step."""

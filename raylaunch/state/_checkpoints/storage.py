@@ -166,6 +166,16 @@ class CheckpointStore:
             lambda: [checkpoint.step for checkpoint in checkpoints if kind(checkpoint) == "permanent"]
         )
 
+    def add_follower(self, tag: str) -> None:
+        """Record that the program has gone on to a later training. Only rank 0 may call this method."""
+        self.list_checkpoints()
+        self._directories.add_follower(tag)
+
+    def followers(self) -> set[str]:
+        """Return the arguments of `add_follower` for the newest step."""
+        self.list_checkpoints()
+        return self._on_rank_0(self._directories.followers)
+
     def is_from_this_run(self, checkpoint: CheckpointId) -> bool:
         """Return whether a checkpoint was written under this run's id. A rank may call this method on its own."""
         return checkpoint.name.endswith(self._run_tag)

@@ -108,6 +108,8 @@ class Ending:
         if self._status.phase is LoopPhase.CLOSED:
             return
 
+        if not self._is_driven:  # The program may have left out the loop of a complete training.
+            self._saver.announce_resume()
         is_unfinished = self._status.is_unfinished
         if self._status.was_ended_by_exception() or (is_unfinished and self._status.is_handling_exception()):
             self._messages.warn("close() saves nothing after an exception in the loop, because a step may be half done")
@@ -137,10 +139,18 @@ class Ending:
                 f" the code below the break is skipped. {PAUSE_ADVICE}"
             )
             self._saving.save_and_exit()
-        if self._saving.has_deferred_save:
-            self._messages.warn(f"a break marks the training as complete, even after save(). {PAUSE_ADVICE}")
+        has_break_after_save = self._saving.has_deferred_save and self._status.remaining > 0 and not self._is_driven
+        if has_break_after_save and self._saver.has_storage:
+            self._messages.warn_about_mistake(
+                "break",
+                "a break marks the training as complete, even after save(). That looks like a time limit, so the next"
+                f" run on this path will be refused, even a requeued job. {PAUSE_ADVICE}",
+                harmless_if="the training has stopped early on purpose",
+            )
         has_unseen_exit = self._status.is_left_by_exception is None and not self._is_driven
-        self._status.position = replace(self._status.position, has_unseen_exit=has_unseen_exit)
+        self._status.position = replace(
+            self._status.position, has_unseen_exit=has_unseen_exit, has_break_after_save=has_break_after_save
+        )
         self._saving.complete()
 
     def abort(self) -> None:

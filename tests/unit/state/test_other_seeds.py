@@ -1,6 +1,7 @@
 """A new run doesn't get the result of a complete training run that had another seed."""
 
 import contextlib
+import shutil
 
 import pytest
 import torch
@@ -104,3 +105,75 @@ def test_a_later_phase_does_not_take_the_seed_of_a_resize_for_a_choice(cluster, 
 
     results = new_run(cluster, "aa", phases)
     assert new_run(cluster, "a", phases) == results[:1]
+
+
+def stages(folder, seed, *, names=("first", "second", "third"), pause_in=None, **options):
+    """Run a job with a stage for each name, as a new process would."""
+    seeds._stages = seeds._Stages()
+    seeds._restored_seed = None
+    torch.manual_seed(seed)
+    results = []
+    for name in names:
+        results.append(train(folder / name, pause_at=0 if name == pause_in else None, **options))
+        if name == pause_in:
+            break
+    return results
+
+
+def test_a_drawn_seed_is_refused_only_when_all_stages_are_complete(tmp_path):
+    expected = stages(tmp_path / "undisturbed", 1)
+    stages(tmp_path, 1, pause_in="second")
+    assert stages(tmp_path, 2, names=["first", "second"]) == expected[:2]
+    stages(tmp_path, 1, pause_in="third")
+    assert stages(tmp_path, 3) == expected
+    with pytest.raises(StateError, match=r"was 1.* 4 "):
+        stages(tmp_path, 4)
+    assert stages(tmp_path, 4, hyperparameter_policy="saved") == stages(tmp_path, 1) == expected
+    assert all(entry.name.startswith("step-") for entry in (tmp_path / "first").iterdir())
+
+
+def test_another_seed_is_refused_when_all_stages_on_one_path_are_complete(tmp_path, monkeypatch):
+    train(tmp_path, 1, total=2)
+    train(tmp_path, total=5)
+    monkeypatch.setattr("raylaunch.state._run_link._totals_by_path", {})
+    monkeypatch.setattr(seeds, "_stages", seeds._Stages())
+    train(tmp_path, 2, total=2)
+    with pytest.raises(StateError, match=r"was 1.* 2 "):
+        train(tmp_path, total=5)
+
+
+def test_a_sweep_is_refused_if_only_its_later_stage_has_a_path_for_each_seed(tmp_path):
+    stages(tmp_path, 1, names=["shared", "head-1"])
+    with pytest.raises(StateError, match=r"was 1.* 2 "):
+        train(tmp_path / "shared", 2)
+    with pytest.raises(StateError, match=r"was 1.* 2 "):
+        stages(tmp_path, 2, names=["shared", "head-2"])
+
+
+def test_a_copy_of_a_stage_is_no_stage(tmp_path):
+    stages(tmp_path, 1, pause_in="second")
+    shutil.copytree(tmp_path / "first", tmp_path / "copy")
+    with pytest.raises(StateError, match="was 1"):
+        stages(tmp_path, 2, names=["copy"])
+
+
+def test_saves_below_a_skipped_loop_do_not_displace_the_note_of_a_stage(tmp_path):
+    def job(seed, pause_at):
+        seeds._stages = seeds._Stages()
+        torch.manual_seed(seed)
+        with raylaunch.State({}, path=tmp_path / "first", keep=1) as state:
+            list(state.steps(2))
+            state.save()
+        return train(tmp_path / "second", pause_at=pause_at)
+
+    assert job(1, pause_at=0) is None
+    assert job(2, pause_at=None) is not None
+    with pytest.raises(StateError, match="was 1"):
+        job(3, pause_at=None)
+
+
+def test_all_ranks_continue_a_later_stage_with_a_drawn_seed(cluster, tmp_path):
+    expected = new_run(cluster, "aa", stages, tmp_path / "undisturbed", 1)
+    new_run(cluster, "aa", lambda: stages(tmp_path / "run", 1, pause_in="third"))
+    assert new_run(cluster, "aa", stages, tmp_path / "run", 2) == expected
+    assert all("was 1" in str(error) for error in new_run(cluster, "aa", stages, tmp_path / "run", 3))
