@@ -5,19 +5,20 @@ Each framework's own _fallback.py writes and finds the checkpoints, and calls a 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 
 from raylaunch._client import Client, CostMeter, wait_until
 from raylaunch._context import get_context
 from raylaunch._deadlines import Deadline
 from raylaunch._internal.failures.errors import CheckpointError, PlannedExit
-from raylaunch.integrations._common import warn_once
+from raylaunch.integrations._common import refuse_mistake, warn_once
 from raylaunch.state._checkpoints.room import require_room_for_program
 from raylaunch.state._checkpoints.root import is_outage
 from raylaunch.state._checkpoints.urls import describe_error, without_password
 from raylaunch.state._experiment.rates import check_changes, find_changes
-from raylaunch.state._experiment.table import refuses
+from raylaunch.state._experiment.settings import find_other_settings, mark_as_used, pack, unpack
+from raylaunch.state._experiment.table import Table, refuses
 from raylaunch.state._pacing import FallbackTimer, SaveInterval
 from raylaunch.state._peers import GROUP_TIMEOUT, PEER_TIMEOUT, PeerGroup
 from raylaunch.state._saver import REPEAT_SECONDS
@@ -25,6 +26,8 @@ from raylaunch.state._schedule import Schedule
 
 #: The key of the settings in the framework's checkpoints.
 SETTINGS_KEY = "raylaunch settings"
+#: The item of the settings that has the packed rows of the model.
+_MODEL_KEY = "model settings"
 
 
 def check_fallback_settings(*, saved: dict[str, Any], program: dict[str, Any], policy: str, requested: Any) -> None:
@@ -36,6 +39,20 @@ def check_fallback_settings(*, saved: dict[str, Any], program: dict[str, Any], p
     warning = check_changes(changes, policy=policy, is_edited=is_edited, advice=advice)
     if warning is not None:
         warn_once(warning, topic=warning)
+
+
+def check_fallback_model(
+    model: Any, rows: Table, *, saved: dict[str, Any], requested: Any, ignored: Collection[str]
+) -> dict[str, str]:
+    """Compare the result of `describe_model` with the `saved` settings, and return the item that updates them."""
+    saved_rows = unpack(saved.get(_MODEL_KEY, ""))
+    problem = find_other_settings(rows, saved=saved_rows)
+    if problem is not None and refuses("settings", ignored=ignored):
+        if not requested:  # The user may continue a checkpoint with any settings, as without raylaunch.
+            refuse_mistake("settings", f"{problem}. Give each experiment its own directory", ignored=ignored)
+        warn_once(f"{problem}. The requested checkpoint continues with the new settings", topic="settings")
+    mark_as_used(model)
+    return {_MODEL_KEY: pack(saved_rows | rows)}
 
 
 class _Problem(NamedTuple):

@@ -8,6 +8,7 @@ from typing import Any, NoReturn
 from raylaunch._client import Client
 from raylaunch._context import get_context
 from raylaunch.state._entries.contents import StateContents
+from raylaunch.state._experiment.table import Table
 from raylaunch.state._messages import Messages
 from raylaunch.state._pacing import SAVE_INTERVAL_SECONDS, SaveInterval
 from raylaunch.state._peers import PeerGroup
@@ -47,6 +48,7 @@ class DrivenState(State):
             State doesn't warn when they change.
         program_settings: The result of `read_settings` for the newly constructed objects. The framework's checkpoint or
             the user's hooks may have changed these objects since then, which mustn't count as an edit of the program.
+        model_rows: The result of `describe_model`. By default, State describes the entries itself.
         before_capture: A function that all ranks call before the entries are read for a save. Unlike a `state_dict`
             method, this function may run collectives, on the group that it receives.
         save_interval_seconds: See `State`. "auto" selects the default of `State`.
@@ -62,11 +64,13 @@ class DrivenState(State):
         *,
         restored_properties: Collection[str],
         program_settings: Mapping[str, Any],
+        model_rows: Table | None = None,
         before_capture: Callable[[PeerGroup], None] | None = None,
         save_interval_seconds: SaveInterval = "auto",
         **options: Any,
     ) -> None:
         self._program_settings = program_settings
+        self._model_rows = model_rows
         interval = SAVE_INTERVAL_SECONDS if save_interval_seconds == "auto" else save_interval_seconds
         super().__init__(entries, save_interval_seconds=interval, **options)
         self._contents.parameter_changes.restored_properties = restored_properties

@@ -26,6 +26,7 @@ MISTAKES = (
     "plain_shard",
     "missing_rows",
     "data",
+    "settings",
     "resize",
     "shuffle_buffer",
     "reference_model",

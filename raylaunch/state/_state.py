@@ -40,6 +40,7 @@ from raylaunch.state._entries.contents import CaptureError, StateContents
 from raylaunch.state._entries.loaders import move_global_loaders
 from raylaunch.state._entries.objects import is_stateful
 from raylaunch.state._experiment.loaders import LoaderComparison
+from raylaunch.state._experiment.table import Table
 from raylaunch.state._format import DataOrder
 from raylaunch.state._loader import Loader
 from raylaunch.state._loop.iteration import TrainingLoop
@@ -124,6 +125,7 @@ class State:
             a program whose result would be wrong or whose work would be lost. Each message gives its name, and the
             reference of State lists them.
             "data" means that a new run's data or loader differs from the saved one, or that the ranks' subsets differ.
+            "settings" means that a new run's modules or adapters have other settings, such as another dropout.
 
     Raises:
         StateError: An argument is invalid, the run has several ranks but no process group, or the run's size can change
@@ -140,6 +142,8 @@ class State:
     _has_optional_checkpoints = False
     #: Whether `peek` opens the next training run. A program may also peek at another path, such as a teacher's.
     _peeks_at_own_path = False
+    #: The rows of the model's settings, if an integration has read them before it creates the State.
+    _model_rows: Table | None = None
     #: The arguments of this process's calls of `peek`. The set-up may rebuild whatever these trainings have changed.
     _peeked_paths: ClassVar[set[str | None]] = set()
 
@@ -203,6 +207,7 @@ class State:
         )
         if (path and absolute_path(path)) in State._peeked_paths:
             self._contents.expect_adapted_set_up()
+        self._contents.record_model(self._model_rows)
         # Fail early if a state dict can't be pickled. A `DrivenState` instead warns at its first save.
         local_chunks = []
         with contextlib.suppress(CaptureError):

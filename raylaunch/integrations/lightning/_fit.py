@@ -33,7 +33,7 @@ from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations import _calls
 from raylaunch.integrations._attributes import missing_attributes
 from raylaunch.integrations._common import refuse_mistake, warn_once
-from raylaunch.integrations._fallback import SETTINGS_KEY, check_fallback_settings
+from raylaunch.integrations._fallback import SETTINGS_KEY, check_fallback_model, check_fallback_settings
 from raylaunch.integrations._pretrained import pretrained_keys
 from raylaunch.integrations._starting_point import (
     announce_abandoned_copy,
@@ -57,6 +57,8 @@ from raylaunch.state._entries.generators import get_generator_states, preserve_c
 from raylaunch.state._experiment.data import without_changed_split
 from raylaunch.state._experiment.rates import read_settings
 from raylaunch.state._experiment.seeds import Seed, read_seed, with_seed
+from raylaunch.state._experiment.settings import describe_model
+from raylaunch.state._experiment.table import Table
 from raylaunch.state._loop.saving import FIRST_STEPS
 from raylaunch.state._run_link import is_new_run
 
@@ -106,6 +108,7 @@ class FitHandler:
         #: The schedulers from `configure_optimizers` are entries, so that State can compare their hyperparameters.
         self._scheduler_entries: dict[str, Any] = {}
         self._program_settings: dict[str, Any] = {}
+        self._model_rows: Table | None = None
         self.fallback_settings: dict[str, Any] = {"world_size": trainer.world_size}
         #: The number of parameter groups that each optimizer had when training began.
         self._first_group_counts: list[int] = []
@@ -190,6 +193,7 @@ class FitHandler:
             return int(connector["_loaded_checkpoint"].get("global_step", 0))
 
         self._user_ckpt_path = user_path
+        self._describe_model()
         if self._fallback is not None:
             self._wrap(self._connector, "restore_training_state", FitHandler._check_fallback_settings)
             self._fallback.resume(load, user_path)
@@ -231,6 +235,18 @@ class FitHandler:
             self._saved_progress = None
             self._prepare_user_checkpoint(checkpoint)
 
+    def _describe_model(self) -> None:
+        """Read the model's settings once: after `configure_model`, and before a checkpoint or a hook changes them."""
+        trainer = self._trainer
+        if self._model_rows is None:
+            self._model_rows = describe_model(
+                "model",
+                trainer.lightning_module,
+                world_size=trainer.world_size,
+                gradient_clip_val=trainer.gradient_clip_val or 0,
+                gradient_clip_algorithm=getattr(trainer.gradient_clip_algorithm, "value", "norm"),
+            )
+
     def _goes_back(self, progress: FitProgress) -> bool:
         """Return whether the user has chosen the loaded checkpoint instead of the training that State has saved."""
         is_latest = is_last_checkpoint(self._trainer, self._user_ckpt_path)
@@ -246,9 +262,19 @@ class FitHandler:
             saved=saved, program=self.fallback_settings, policy=policy, requested=self._user_ckpt_path
         )
         self.fallback_settings |= saved  # Later checkpoints must name the values that really apply.
+        self._check_fallback_model(saved)
         restore_training_state()  # Lightning itself refuses most limits below the finished epochs.
         assert self._fallback is not None
         self._fallback.check_program(policy=policy)
+
+    def _check_fallback_model(self, saved: dict[str, Any]) -> None:
+        self.fallback_settings |= check_fallback_model(
+            self._trainer.lightning_module,
+            self._model_rows or {},
+            saved=saved,
+            requested=self._user_ckpt_path,
+            ignored=self._state_options["ignore_warnings"],
+        )
 
     def _prepare_user_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Adapt the user's checkpoint and the Trainer to the current world size, before Lightning resumes from it."""
@@ -283,6 +309,7 @@ class FitHandler:
 
         If the strategy reads the user's checkpoint only after this hook, `_choose_starting_point` loads the State.
         """
+        self._describe_model()
         self._first_group_counts = self._count_groups()
         for number, config in enumerate(self._trainer.lr_scheduler_configs):
             self._scheduler_entries[f"scheduler{number}"] = config.scheduler
@@ -348,6 +375,7 @@ class FitHandler:
             entries,
             restored_properties=_contents.RESTORED_PROPERTIES,
             program_settings=self._program_settings,
+            model_rows=self._model_rows,
             path=self._path,
             first_step=first_step,
             **options,
@@ -544,6 +572,8 @@ class FitHandler:
         has_progress = self._state is not None
         _calls.begin_fallback(self._path, has_resumed=has_progress or index is not None)
         self._abort_state()
+        if self._model_rows is not None:  # The training has begun, so no checkpoint will be compared.
+            self._check_fallback_model({})
         is_first_start = is_new_run() and index is None and self._saved_state is None
         is_late = not is_first_start or (has_progress and self._trainer.global_step > FIRST_STEPS)
         if can_resize() and is_late and "resize" not in self._state_options["ignore_warnings"]:

@@ -23,12 +23,15 @@ from raylaunch.integrations.transformers._data import StepLayout
 from raylaunch.state._experiment.data import describe_loader
 from raylaunch.state._experiment.rates import CODE_SUFFIX, read_settings
 from raylaunch.state._experiment.seeds import refuse_other_seed
+from raylaunch.state._experiment.settings import describe_model
 from raylaunch.state._experiment.table import Table
 
 #: The key of the pickled `TrainerProgress` in `SavedState.values`.
 PROGRESS_KEY = "progress._pickled"
 #: The arguments of Trainer that count steps.
 _COUNT_NAMES = ("max_steps", "warmup_steps", "eval_steps", "eval_delay", "save_steps", "logging_steps")
+#: The arguments that change the result, and that depend neither on the node nor on the world size. `beta` is TRL's.
+_SETTING_NAMES = ("max_grad_norm", "label_smoothing_factor", "neftune_noise_alpha", "beta")
 
 #: The arguments `seed` and `data_seed`.
 Seeds = tuple[int, int | None]
@@ -200,6 +203,12 @@ def loader_rows(args: Any) -> Table:
     names = ("dataloader_drop_last", "train_sampling_strategy", "group_by_length")
     arguments = {name: getattr(args, name) for name in names if hasattr(args, name)}
     return describe_loader(world_size=args.world_size, **arguments)
+
+
+def model_rows(model: Any, args: Any) -> Table:
+    """Return the rows of the model's settings, including Trainer's arguments."""
+    arguments = {name: getattr(args, name) for name in _SETTING_NAMES if hasattr(args, name)}
+    return describe_model("model", model, world_size=args.world_size, **arguments)
 
 
 def refuse_moving_reference(trainer: Any, *, ignored: Collection[str]) -> None:

@@ -26,7 +26,7 @@ from raylaunch.integrations._attributes import missing_attributes, override_attr
 from raylaunch.integrations._calls import begin_fallback, cleanup_directories, inherit_directories
 from raylaunch.integrations._common import warn_once
 from raylaunch.integrations._counts import Counts
-from raylaunch.integrations._fallback import SETTINGS_KEY, FallbackSaver, check_fallback_settings
+from raylaunch.integrations._fallback import SETTINGS_KEY, FallbackSaver, check_fallback_model, check_fallback_settings
 from raylaunch.integrations._starting_point import (
     announce_abandoned_copy,
     check_same_data,
@@ -56,6 +56,7 @@ from raylaunch.integrations.transformers._contents import (
     StartingPoint,
     export_callbacks,
     loader_rows,
+    model_rows,
     refuse_moving_reference,
     refuse_other_seeds,
     restore_callbacks,
@@ -108,6 +109,8 @@ def train_with_checkpoints(
     counts = StartingPoint(layout=initial_layout, checkpoint=checkpoint).counts(args, policy=policy)
     with override_attributes(args, **counts["values"]):
         settings = _initial_settings(trainer, checkpoint, requested=requested, policy=policy)
+    rows = model_rows(trainer.model, args)
+    settings |= check_fallback_model(trainer.model, rows, saved=settings, requested=requested, ignored=ignored)
     refuse_moving_reference(trainer, ignored=ignored)
 
     table = from_rank_0(describe_data(trainer.train_dataset) | loader_rows(args) if args.process_index == 0 else {})

@@ -32,6 +32,7 @@ from raylaunch.integrations.transformers._contents import (
     TrainerProgress,
     export_callbacks,
     loader_rows,
+    model_rows,
     moving_reference,
     refuse_other_seeds,
     restore_callbacks,
@@ -311,7 +312,12 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         program_groups = [dict(group) for group in objects["optimizer"].param_groups]
         try:
             return DrivenState(
-                entries, restored_properties=(), program_settings=settings, before_capture=self._average_sums, **options
+                entries,
+                restored_properties=(),
+                program_settings=settings,
+                model_rows=model_rows(model, self._trainer.args),
+                before_capture=self._average_sums,
+                **options,
             )
         except (StateError, CheckpointError):
             # Trainer keeps its optimizer, so a corrected call would mistake the loaded values for the program's values.
