@@ -37,6 +37,7 @@ from raylaunch.integrations._fallback import SETTINGS_KEY, check_fallback_model,
 from raylaunch.integrations._pretrained import pretrained_keys
 from raylaunch.integrations._starting_point import (
     announce_abandoned_copy,
+    announce_skip,
     is_new_choice,
     is_restart_of,
     prefers_state,
@@ -61,6 +62,7 @@ from raylaunch.state._experiment.settings import describe_model
 from raylaunch.state._experiment.table import Table
 from raylaunch.state._loop.saving import FIRST_STEPS
 from raylaunch.state._run_link import is_new_run
+from raylaunch.state._sources import saved_time
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -652,11 +654,8 @@ class FitHandler:
             self._finish_resume()
             # The program may go on to draw the data and the initial weights of its next training run.
             set_generator_states(progress.epoch_generators)
-            warn_once(
-                f"the training run in {self._path} is already complete, after {self._trainer.global_step} steps."
-                f" {advice}. To begin again, choose another path",
-                topic=f"complete {self._path}",
-            )
+            saved_at = None if self._saved_state is None else saved_time(self._saved_state)
+            announce_skip(self._path, step=self._trainer.global_step, saved_at=saved_at, advice=advice)
         elif has_progress and self._state is None and self.loaders.batch_sampler is not None:
             self._begin_steps()
 

@@ -122,6 +122,8 @@ class StartingPoint:
     progress: TrainerProgress | None = None
     #: Whether `progress` comes from a snapshot of this run, and not from a checkpoint of State.
     in_memory: bool = False
+    #: The Unix time at which `progress` was saved.
+    saved_at: float = 0.0
     checkpoint: TrainerCheckpoint | None = None
     #: The result of `identify_request`.
     request: str | None = None
@@ -192,10 +194,10 @@ def moving_reference(trainer: Any) -> Any:
     return None
 
 
-def refuse_other_seeds(saved: Collection[Seeds], args: Any, *, policy: str) -> None:
+def refuse_other_seeds(saved: Collection[Seeds], args: Any, *, policy: str, path: str | None = None) -> None:
     """Raise `StateError` on rank 0 if a new run would get a finished training run that has had other seeds."""
     if args.process_index == 0:
-        refuse_other_seed((args.seed, args.data_seed), saved=saved, policy=policy, name="(seed, data_seed)")
+        refuse_other_seed((args.seed, args.data_seed), saved=saved, policy=policy, path=path, name="(seed, data_seed)")
 
 
 def loader_rows(args: Any) -> Table:

@@ -144,6 +144,8 @@ def train_with_checkpoints(
         refuse_lowered_limit(max_steps, count=saved_steps, unit="steps", path=args.output_dir, ignored=ignored)
         if is_stopped or saved_steps >= max_steps:
             refuse_other_seeds(saved_seeds, args, policy=policy)
+        elif checkpoint is not None:
+            warn_once(f"continuing from {checkpoint.path}", topic=checkpoint.path)
 
     callback = _FallbackCallback(
         trainer,
@@ -175,11 +177,18 @@ def train_with_checkpoints(
         if is_from_raylaunch:
             stack.enter_context(override_attributes(args, eval_on_start=False))
         if checkpoint is not None:
-            warn_once(f"continuing from {checkpoint.path}", topic=checkpoint.path)
             checkpoint.warn_if_weights_only()
             may_skip = is_stopped or not is_named or is_restart()
             if may_skip and not missing_attributes(trainer, "set_initial_training_values"):
-                stack.enter_context(skip_training_if_finished(trainer, checkpoint.step, is_stopped=is_stopped))
+                stack.enter_context(
+                    skip_training_if_finished(
+                        trainer,
+                        checkpoint.step,
+                        is_stopped=is_stopped,
+                        path=checkpoint.path,
+                        saved_at=os.path.getmtime(checkpoint.path),
+                    )
+                )
 
         trainer.add_callback(callback)
         stack.callback(trainer.remove_callback, callback)

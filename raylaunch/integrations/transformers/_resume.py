@@ -49,6 +49,7 @@ from raylaunch.integrations.transformers._support import skip_training_if_finish
 from raylaunch.state._driven import DrivenState
 from raylaunch.state._entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
 from raylaunch.state._run_link import is_restart
+from raylaunch.state._sources import saved_time
 
 
 def train_with_state(
@@ -90,6 +91,15 @@ def train_with_state(
         checkpoint_path = None
         if start.progress is not None:
             checkpoint_path = stack.enter_context(_stub_checkpoint(trainer, start.progress))
+            stack.enter_context(
+                skip_training_if_finished(
+                    trainer,
+                    start.progress.step,
+                    is_stopped=start.progress.is_stopped(),
+                    path=state_options["path"],
+                    saved_at=start.saved_at,
+                )
+            )
         elif start.checkpoint is not None:
             checkpoint_path = start.checkpoint.path
             start.checkpoint.warn_if_weights_only()
@@ -99,7 +109,15 @@ def train_with_state(
             is_stopped = start.checkpoint.is_stopped_early and requested is True and is_first_call
             # From a checkpoint that the user has named, Trainer may make one more step, as it does without raylaunch.
             if start.request is None or is_restart():
-                stack.enter_context(skip_training_if_finished(trainer, start.checkpoint.step, is_stopped=is_stopped))
+                stack.enter_context(
+                    skip_training_if_finished(
+                        trainer,
+                        start.checkpoint.step,
+                        is_stopped=is_stopped,
+                        path=checkpoint_path,
+                        saved_at=os.path.getmtime(checkpoint_path),
+                    )
+                )
 
         stack.enter_context(override_attributes(trainer, get_train_dataloader=get_train_dataloader))
         # Run first, to restore the state before other callbacks read it, and to save it before they change it.
@@ -147,7 +165,13 @@ def _find_starting_point(args: Any, requested: Any, path: Any) -> StartingPoint:
 
     if checkpoint is not None and request is not None and progress.step > checkpoint.step:
         warn_if_request_is_superseded(checkpoint.path, step=progress.step, path=path)
-    return StartingPoint(layout=progress.layout, progress=progress, in_memory=saved_state.in_memory, request=request)
+    return StartingPoint(
+        layout=progress.layout,
+        progress=progress,
+        in_memory=saved_state.in_memory,
+        saved_at=saved_time(saved_state),
+        request=request,
+    )
 
 
 def _loader_factory(trainer: Any, callback: StateCallback, *, accumulation: int) -> Callable[[], Any]:
@@ -226,7 +250,6 @@ def _stub_checkpoint(trainer: Any, progress: TrainerProgress) -> Iterator[str]:
         override_attributes(
             trainer, _load_from_checkpoint=lambda *_, **__: None, _load_rng_state=lambda *_, **__: None
         ),
-        skip_training_if_finished(trainer, progress.step, is_stopped=progress.is_stopped()),
     ):
         position.save_to_json(os.path.join(directory, _support.STATE_FILE))
         yield directory

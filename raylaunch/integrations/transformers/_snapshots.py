@@ -241,7 +241,8 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         if start.progress is not None:
             path = self._state_options["path"] or args.output_dir
             if start.progress.is_stopped_early or start.progress.step >= state.max_steps:
-                refuse_other_seeds(start.progress.all_seeds, args, policy=self._state_options["hyperparameter_policy"])
+                policy = self._state_options["hyperparameter_policy"]
+                refuse_other_seeds(start.progress.all_seeds, args, policy=policy, path=self._state_options["path"])
             is_finished = start.progress.final_generators is not None
             is_temporary = getattr(trainer, _support.UNMODIFIED_FLAG, False)
             saved, table = broadcast_object_list([start.progress.data_digest, self._data_digest])

@@ -18,7 +18,7 @@ from torch.utils.data import BatchSampler
 from transformers import Trainer
 
 from raylaunch.integrations._attributes import missing_attributes, override_attributes
-from raylaunch.integrations._common import warn_once
+from raylaunch.integrations._starting_point import announce_skip
 
 #: `--resume-trainer` sets this attribute of a Trainer during a call of `train` that the program hasn't asked for.
 UNMODIFIED_FLAG = "_raylaunch_is_unmodified"
@@ -204,31 +204,27 @@ def may_read_exported_model(trainer: Any) -> bool:
 
 
 @contextlib.contextmanager
-def skip_training_if_finished(trainer: Any, step: int, *, is_stopped: bool) -> Iterator[None]:
+def skip_training_if_finished(
+    trainer: Any, step: int, *, is_stopped: bool, path: str | None, saved_at: float
+) -> Iterator[None]:
     """Make Trainer run zero epochs if the resumed training run is already over.
 
     Once Trainer has entered an epoch, it runs at least one step before it checks whether to stop.
     """
     original = trainer.set_initial_training_values
-    output_dir = trainer.args.output_dir
 
     def initial_values(*arguments: Any, **keywords: Any) -> tuple[Any, ...]:
         epochs, *other_values, max_steps = original(*arguments, **keywords)
-        if step >= max_steps:
-            explanation = (
-                f"is already complete, after {step} steps. To train longer, raise max_steps or num_train_epochs"
-            )
-        elif is_stopped:
-            explanation = f"was ended by a callback at step {step}"
-        else:
+        if step < max_steps and not is_stopped:
             return (epochs, *other_values, max_steps)
 
-        warn_once(
-            f"the training run in {output_dir} {explanation}. Its steps aren't repeated, even if the data's files have"
-            " changed. To begin again, choose another output_dir, or delete its subdirectories _raylaunch*. If you pass"
-            " a path to train(), change that path too. A program that skips finished training runs after a restart"
-            " needs another output_dir for each training run",
-            topic=f"finished {output_dir}",
+        advice = "To train longer, raise max_steps or num_train_epochs"
+        announce_skip(
+            trainer.args.output_dir if path is None else path,
+            step=step,
+            saved_at=saved_at,
+            advice=advice if step >= max_steps else "A callback has ended it",
+            anew="another output_dir, and another path if you pass one to train()",
         )
         return (0, *other_values, max_steps)
 
