@@ -88,13 +88,14 @@ def _describe_adapters(configurations: Iterable[tuple[str, dict[str, Any]]]) -> 
         for adapter, configuration in adapters.items():
             for field in _PEFT_FIELDS.split():
                 if hasattr(configuration, field):
-                    yield f"{field} of the adapter {adapter!r} in {name}", [_show(getattr(configuration, field))]
+                    text = _show(getattr(configuration, field))
+                    yield f"{field} of the adapter {adapter!r} in {name}", _SEPARATOR.split(text)
 
 
 def _show(value: Any) -> str:
     """Return a text that doesn't depend on the order of a collection, or on whether a whole number is a float."""
     if isinstance(value, dict | set | list | tuple):
-        value = sorted(map(str, value.items() if isinstance(value, dict) else value))
+        value = ", ".join(sorted(map(str, value.items() if isinstance(value, dict) else value)))
     return re.sub(r"(?<=\d)\.0\b", "", str(value))
 
 
