@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import time
 import zipfile
 from pathlib import Path
 
@@ -126,6 +127,17 @@ def test_a_checkpoint_that_is_moved_into_a_live_path_ends_no_run_and_stays_loada
     list(live)
     assert {(2, "permanent"), (9, "permanent")} <= set(kinds(path))
     assert not list(path.glob("*/.set-aside"))
+
+
+def test_a_restart_on_a_node_whose_clock_is_behind_continues_the_earlier_job(tmp_path, monkeypatch):
+    train(tmp_path, 2)
+    now = time.time()
+    monkeypatch.setattr(time, "time", lambda: now - 600)
+    for restart_count in (0, 1):
+        monkeypatch.setattr("raylaunch._context._context", raylaunch.Context(run_id="2", restart_count=restart_count))
+        assert resumed_step(tmp_path) == 2
+    train(tmp_path, 3)
+    assert kinds(tmp_path) == [(2, "permanent"), (3, "permanent")]
 
 
 def test_a_restart_while_the_path_is_unmounted_still_owns_its_checkpoints(cluster, tmp_path):
