@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.overrides import TorchFunctionMode
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from raylaunch._internal.failures.errors import StateError
@@ -17,6 +19,8 @@ from raylaunch.state._data.batches import BatchRequest, _BatchDataset, _identity
 from raylaunch.state._entries import generators
 
 _RESULT_ADVICE = 'Return a dict of sums and lists, such as {"loss": losses.sum(), "labels": labels.tolist()}'
+#: By default, torch would round these numbers to 32 bits.
+_SCALAR_TYPES: dict[type, torch.dtype] = {float: torch.float64, complex: torch.complex128}
 
 
 def evaluate(
@@ -51,7 +55,8 @@ def evaluate(
     Args:
         dataset: The whole data set, which must be map-style.
         measure: Returns a dict of sums, not means, for a batch. It runs without gradients. Numbers, and tensors of a
-            fixed shape, are added in 64 bits. Lists, such as predictions, are joined in the order of the data set.
+            fixed shape, are added in 64 bits. Lists, such as predictions, are joined in the order of the data set,
+            and the tensors in their rows are copied to the CPU.
         batch_size: The largest number of samples that a rank receives at once.
         group: The data-parallel process group. None selects the default process group, if there is one.
         options: Keyword arguments for `torch.utils.data.DataLoader`, such as `num_workers` and `collate_fn`.
@@ -98,10 +103,12 @@ def evaluate(
             if not isinstance(result, Mapping):
                 raise StateError(f"measure has returned a {type(result).__name__}. {_RESULT_ADVICE}")
             if number < len(own_starts):
-                _add(own, result)
+                _add(own, {name: _with_rows_on_host(value) for name, value in result.items()})
 
     totals: dict[str, Any] = {}
-    for result in _gather({name: _on_host(value) for name, value in own.items()}, group):
+    for result in _gather(
+        {name: value if isinstance(value, list) else value.cpu() for name, value in own.items()}, group
+    ):
         _add(totals, result)
     return {name: value if isinstance(value, list) or value.ndim else value.item() for name, value in totals.items()}
 
@@ -109,21 +116,34 @@ def evaluate(
 def _add(totals: dict[str, Any], result: Mapping[str, Any]) -> None:
     for name, value in result.items():
         if isinstance(value, (list, tuple)):
-            totals.setdefault(name, []).extend(map(_on_host, value))
+            totals.setdefault(name, []).extend(value)
             continue
         try:
-            tensor = torch.as_tensor(value, dtype=torch.float64 if isinstance(value, float) else None)
+            tensor = torch.as_tensor(value, dtype=_SCALAR_TYPES.get(type(value)))
         except (TypeError, RuntimeError):
             raise StateError(f"measure has returned a {type(value).__name__} as {name!r}. {_RESULT_ADVICE}") from None
         if name in totals and totals[name].shape != tensor.shape:  # The sum might broadcast.
             raise StateError(f"the shape of {name!r} differs between the batches. {_RESULT_ADVICE}")
-        tensor = tensor.detach().to(torch.float64 if tensor.is_floating_point() else torch.int64)
+        wide_type = torch.float64 if tensor.is_floating_point() else torch.int64
+        tensor = tensor.detach().to(torch.complex128 if tensor.is_complex() else wide_type)
         totals[name] = totals.get(name, 0) + tensor
 
 
-def _on_host(value: Any) -> Any:
-    """Copy a tensor to the CPU. Pickle would send a view's whole storage, and unpickle it on the sender's GPU."""
-    return value.detach().to("cpu", copy=True) if isinstance(value, torch.Tensor) else value
+def _with_rows_on_host(value: Any) -> Any:
+    """Copy the tensors in a list's rows. Pickle would send a view's whole storage, and unpickle it on the same GPU."""
+    if not isinstance(value, list | tuple):
+        return value
+    with _CopyingToHost():
+        return copy.deepcopy(value)
+
+
+class _CopyingToHost(TorchFunctionMode):
+    """Lets `deepcopy`, which reaches a tensor in any kind of row, copy only that tensor's values, and to the CPU."""
+
+    def __torch_function__(self, function: Any, _types: Any, arguments: Any = (), options: Any = None) -> Any:
+        if function is torch.Tensor.__deepcopy__:
+            return arguments[0].detach().to("cpu", copy=True)
+        return function(*arguments, **(options or {}))
 
 
 def _gather(value: Any, group: dist.ProcessGroup | None) -> list[Any]:

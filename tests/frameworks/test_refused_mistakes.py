@@ -120,10 +120,10 @@ def test_lightning_continues_with_another_seed_but_refuses_it_for_a_finished_tra
     assert run(103, hyperparameter_policy="saved") == run(102) == run(101) == weights
 
 
-def fit(path, *, limit=1.0, epochs=1, policy="error", callbacks=(), **loader):
+def fit(path, *, limit=1.0, epochs=1, policy="error", ignored=(), callbacks=(), **loader):
     """Return the weights after a training with these arguments of the loader."""
     trainings = importlib.import_module("tests.frameworks.programs.lightning_trainings")
-    options = {"hyperparameter_policy": policy, "save_interval_seconds": 0}
+    options = {"hyperparameter_policy": policy, "ignore_warnings": ignored, "save_interval_seconds": 0}
     trainer, model = trainings.build(
         "Model", path, options=options, limit_train_batches=limit, max_epochs=epochs, callbacks=list(callbacks)
     )
@@ -145,9 +145,12 @@ def fit(path, *, limit=1.0, epochs=1, policy="error", callbacks=(), **loader):
 )
 def test_lightning_refuses_other_batches_for_a_finished_training(tmp_path, first, second, cause):
     weights = fit(tmp_path, **first)
-    with pytest.raises(StateError, match=rf'{cause}.*hyperparameter_policy="saved"'):
+    is_data = " was " not in cause
+    advice = r'ignore_warnings=\["data"\]' if is_data else 'hyperparameter_policy="saved"'
+    with pytest.raises(StateError, match=f"{cause}.*{advice}"):
         fit(tmp_path, **second)
-    assert fit(tmp_path, **first) == fit(tmp_path, policy="saved", **second) == weights
+    choice = {"ignored": ["data"]} if is_data else {"policy": "saved"}
+    assert fit(tmp_path, **first) == fit(tmp_path, **choice, **second) == weights
 
 
 def test_lightning_accepts_a_sampler_whose_changed_weights_the_program_restores(tmp_path):

@@ -97,6 +97,31 @@ def train_with_state(parallelism: str, *, steps: int, path: Path | None = None, 
     }
 
 
+def evaluate_a_background_checkpoint(path: Path) -> dict:
+    """Save a step in the background, train on, and evaluate that step's weights, with rows that hold tensors."""
+    import torch
+
+    from raylaunch.state import evaluate
+
+    weight = torch.zeros(4, device="cuda")
+    with raylaunch.State({"weight": weight}, path=path) as state:
+        for step in state.steps(4):
+            weight += 1
+            if step == 1:
+                state.save(keep=True, wait=False)
+    raylaunch.State.load(path, {"weight": weight}, step=2)
+
+    def measure(batch):
+        outputs = batch.cuda() * weight
+        return {"sum": outputs.sum(), "rows": [{"output": output} for output in outputs]}
+
+    result = evaluate(torch.ones(6, 4), measure, batch_size=2)
+    return {
+        "sum": result["sum"],
+        "rows": [(row["output"].device.type, row["output"].tolist()) for row in result["rows"]],
+    }
+
+
 def train_until(stop_file: Path, *, slow_rank: int | None = None) -> dict:
     """Train until the file exists. Rank 0 reports the first step of each generation."""
     import ray

@@ -84,6 +84,12 @@ def test_state_resumes_from_memory_and_then_from_storage(request, tmp_path, capl
     assert_resumed_exactly(continued, first_steps=(STEPS,))
 
 
+def test_a_background_checkpoint_is_evaluated_with_rows_on_the_cpu(one_node, tmp_path):
+    arguments = (tmp_path / "checkpoints",)
+    ranks = raylaunch.run(programs.evaluate_a_background_checkpoint, args=arguments, num_workers=2, use_gpu=True)
+    assert list(ranks) == [{"sum": 48.0, "rows": [("cpu", [2.0] * 4)] * 6}] * 2
+
+
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # Ray Train's imports cause these warnings.
 def test_a_program_for_ray_train_trains(two_nodes, tmp_path):
     from ray.train import RunConfig, ScalingConfig

@@ -113,7 +113,7 @@ def find_other_data(program: Table, *, saved: Mapping[str, Any], is_finished: bo
         # Another node's rounding may push one value over a threshold, such as that of a class.
         for index in find_other_samples(new, saved=old)[0 if is_finished else 1 :]:
             shown_old, shown_new = ([float(f"{number:.3g}") for number in side[index][1:]] for side in (old, new))
-            row = f"the fingerprint of the field {name} of sample {index}"
+            row = f"the checksum of field {name} of sample {index}"
             return describe_difference(row, saved=shown_old, program=shown_new)
     return None
 

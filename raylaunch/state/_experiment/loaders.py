@@ -67,11 +67,15 @@ class LoaderComparison:
             return position
         subsets = find_subsets(dataset)
         own_splits = [*map(dataset_digest, [dataset, *subsets])]
-        own_table = self._describe(dataset) | arguments if self._peers.rank == 0 else {}
+        # With another hash seed, a set of strings has another order. A second rank's samples are enough to show that.
+        may_differ = len(set(self._peers.gather(hash("raylaunch")))) > 1 and self._messages.is_first_start
+        own_table = self._describe(dataset) | arguments if self._peers.rank < (2 if may_differ else 1) else {}
         (splits, table), *others = self._peers.gather((own_splits, own_table))
         is_sharded = any(other_splits != splits for other_splits, _ in others)
         if is_sharded and is_first_generation():
             self._require_disjoint_subsets(subsets, rank_0_splits=splits[1:], is_divided=is_divided)
+        if may_differ and is_divided and not is_sharded:
+            self._require_same_order(table, of_rank_1=others[0][1])
 
         # Rank 0's shard depends on the world size, so it says nothing about the whole data.
         saved_length, saved_split = position.initial_data or (None, None)
@@ -86,7 +90,7 @@ class LoaderComparison:
     def refuse_change(self, problem: str) -> None:
         """Raise `StateError` if this is a new run that doesn't accept other data."""
         if refuses("data", ignored=self._messages.ignored):
-            harmless_if = "the saved run should continue with this change"
+            harmless_if = "the saved training should be kept despite this change"
             self._messages.refuse_mistake("data", f"{problem}. {FRESH_START_ADVICE}", harmless_if=harmless_if)
             self._messages.raise_refusal()
 
@@ -103,6 +107,17 @@ class LoaderComparison:
         )
         self._seconds = deadline.remaining
         return table
+
+    def _require_same_order(self, table: Table, *, of_rank_1: Table) -> None:
+        if data.find_other_data(of_rank_1, saved=table, is_finished=False) is not None:
+            self._messages.refuse_mistake(
+                "data",
+                "rank 0 and rank 1 have other samples at the same indices, so an epoch would repeat some samples and"
+                " miss others. Give all ranks the whole data set in one order: sort any set or list of files, as in"
+                " sorted(set(ids)), and seed any shuffle or random data",
+                harmless_if="each rank has its own data on purpose",
+            )
+            self._messages.raise_refusal()
 
     def _require_disjoint_subsets(self, subsets: list[Any], *, rank_0_splits: list[str], is_divided: bool) -> None:
         """Refuse subsets that differ between the ranks, unless they are shards, which have no sample in common."""

@@ -1,8 +1,8 @@
 """Loads a few samples of a data set, reduces each of their fields to a *fingerprint*, and compares fingerprints.
 
-Two forks load the samples in different orders, with the same seeds for the global generators. A field counts only if
-both forks agree on it, so noise from the data set's own generator, or a time, doesn't count. A fingerprint is a
-tolerance and a few random projections, because a hash couldn't forgive another node's rounding.
+Two forks load the samples, with the same seeds for the global generators, but one fork loads another sample first. A
+field counts only if both forks agree on it, so noise from the data set's own generator, or a time, doesn't count. A
+fingerprint is a tolerance and a few random projections, because a hash couldn't forgive another node's rounding.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ from raylaunch.state._experiment.sandbox import receive, start_fork
 Fingerprints = dict[str, list[float]]
 
 _SAMPLE_COUNT = 16
+#: On fewer samples, the forks could agree by chance, as on a random flip.
+_MIN_SAMPLE_COUNT = 8
 _MAX_FIELDS = 16
 #: A larger field is read with a stride.
 _MAX_NUMBERS = 4096
@@ -44,18 +46,17 @@ def load_fingerprints(dataset: Any, deadline: Deadline) -> tuple[dict[str, Finge
     """
     count = min(_SAMPLE_COUNT, len(dataset))
     indices = [(2 * number + 1) * len(dataset) // (2 * count) for number in range(count)]
-    # Only neighbors are swapped, so that two slow forks still have most of their samples in common.
-    swapped = [indices[min(number ^ 1, count - 1)] for number in range(count)]
-    connections = [start_fork(functools.partial(_load, dataset, order)) for order in (indices, swapped)]
+    orders = (indices, [*indices[-1:], *indices])
+    connections = [start_fork(functools.partial(_load, dataset, order)) for order in orders]
     first, second = (dict(receive(connection, deadline)) for connection in connections)
 
     loaded = [index for index in indices if index in first and index in second]
-    names = list(first[loaded[0]][0]) if loaded else []
+    names = list(first[loaded[0]][0]) if len(loaded) >= min(_MIN_SAMPLE_COUNT, count) > 0 else []
     fields = {}
     for name in names:
         if all(name in first[index][0] and first[index][0][name] == second[index][0].get(name) for index in loaded):
             fields[name] = {str(index): first[index][0][name] for index in loaded}
-    return fields, any(is_seeding for _, is_seeding in first.values())
+    return fields, any(is_seeding for _, is_seeding in second.values())
 
 
 def find_other_samples(program: Fingerprints, *, saved: Fingerprints) -> list[str]:
@@ -85,9 +86,9 @@ def _load(dataset: Any, indices: list[int]) -> Iterator[tuple[int, tuple[dict[st
 
     # NumPy keeps the numbers of its legacy generator equal in all releases.
     weights = np.random.RandomState(0).standard_normal((_PROJECTION_COUNT, _MAX_NUMBERS))
-    for index in indices:
+    for number, index in enumerate(indices):
         seed_cpu_generators(index % 2**32)
-        sys.settrace(record_names)
+        sys.settrace(record_names if number else None)  # The first sample may import modules, with all their names.
         sample = dataset[index]
         sys.settrace(None)
 

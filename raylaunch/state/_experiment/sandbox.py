@@ -29,6 +29,8 @@ from raylaunch._deadlines import Deadline
 
 #: A fork is killed after this many seconds.
 _LIFETIME = 5
+#: The flags of a private mapping that replaces an existing one. Python 3.10 lacks the name MAP_FIXED.
+_PRIVATE_IN_PLACE = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | 0x10
 
 
 def start_fork(produce: Callable[[], Iterable[Any]]) -> Connection:
@@ -73,9 +75,14 @@ def _cut_off(*, kept_descriptor: int) -> None:
     libc.signal(signal.SIGSEGV, libc._exit)  # noqa: SLF001 - a write to shared memory must leave no core dump
     for line in Path("/proc/self/maps").read_bytes().splitlines():
         addresses, permissions = line.split()[:2]
-        if permissions == b"rw-s":
-            start, end = (int(address, 16) for address in addresses.split(b"-"))
-            libc.mprotect(ctypes.c_void_p(start), ctypes.c_size_t(end - start), mmap.PROT_READ)
+        start, end = (int(address, 16) for address in addresses.split(b"-"))
+        region = (ctypes.c_void_p(start), ctypes.c_size_t(end - start))
+        if permissions == b"rw-s" and b"/dev/shm/sem." in line:  # A private lock still works, such as that of tqdm.
+            contents = ctypes.string_at(start, end - start)
+            libc.mmap(*region, mmap.PROT_READ | mmap.PROT_WRITE, _PRIVATE_IN_PLACE, -1, ctypes.c_long(0))
+            ctypes.memmove(start, contents, len(contents))
+        elif permissions == b"rw-s":
+            libc.mprotect(*region, mmap.PROT_READ)
     sys.addaudithook(_refuse_writes)
 
 

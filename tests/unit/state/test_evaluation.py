@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import random
 
 import pytest
@@ -95,3 +96,17 @@ def test_sums_have_64_bits_and_the_generators_keep_their_states():
 def test_mistakes_are_named(dataset, measure, options, message):
     with pytest.raises(StateError, match=message):
         evaluate(dataset, measure, 2, **options)
+
+
+@dataclasses.dataclass
+class Detection:
+    boxes: dict
+
+
+def test_a_tensor_in_a_row_is_copied_without_its_batch_and_a_complex_sum_stays_whole():
+    def measure(batch):
+        return {"rows": [Detection({"box": row}) for row in batch], "sum": batch.sum() * 1j, "count": 0.1 + 1j}
+
+    result = evaluate(torch.ones(6, 5), measure, batch_size=3)
+    assert [row.boxes["box"].untyped_storage().nbytes() for row in result["rows"]] == [5 * 4] * 6
+    assert (result["sum"], result["count"]) == (30j, 0.2 + 2j)

@@ -8,6 +8,8 @@ import multiprocessing
 import os
 import random
 import socket
+import subprocess
+import sys
 import time
 
 import numpy as np
@@ -125,6 +127,33 @@ def test_a_later_stage_continues_although_the_skipped_stage_has_not_changed_the_
         return job(tmp_path / "second", Subset(dataset, range(16)), pauses=pauses)
 
     assert [len(stages(pauses=True)), len(stages(pauses=False))] == [8, 8]
+
+
+def test_a_data_set_that_takes_a_lock_is_still_compared(tmp_path):
+    lock = multiprocessing.Lock()
+
+    def load(index):
+        with lock:
+            return index
+
+    job(tmp_path, Computed(load))
+    with pytest.raises(StateError, match="other data"):
+        job(tmp_path, Computed(lambda index: -load(index)))
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(("order", "is_refused"), [("list", True), ("sorted", False)])
+def test_ranks_whose_sets_have_other_orders_are_refused(tmp_path, order, is_refused):
+    program = f"""
+import raylaunch, torch.distributed as dist
+dist.init_process_group("gloo")
+raylaunch.State({{}}).loader([int(name) for name in {order}({{str(number) for number in range(200)}})], 8)
+"""
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+    command += ["--nproc-per-node=2", "--no-python", sys.executable, "-c", program]
+    environment = os.environ | {"PYTHONHASHSEED": "random"}
+    result = subprocess.run(command, env=environment, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (result.returncode, "sorted(set(ids))" in result.stderr) == (is_refused, is_refused), result.stderr
 
 
 def test_the_extra_samples_leave_no_trace(tmp_path):

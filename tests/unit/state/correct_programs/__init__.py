@@ -1,7 +1,7 @@
 """Correct programs that use plain State, written from the manual alone. `tests/helpers/five_ways.py` runs them.
 
 Never change a program so that it passes. The only legitimate exceptions are data that really differs, a finished
-training with another seed, and what the manual allows for a resize.
+training with another seed or after `save()` and `break`, and what the manual allows for a resize.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ ANOTHER_ORDER = dict.fromkeys(
 )
 OTHER_NOISE = dict.fromkeys([Way.REQUEUED, Way.RESIZED], Differs("each job has other noise"))
 ANOTHER_RATE = {Way.AGAIN: Refused("the finished training had another seed, and thus another rate", word="lr")}
+LIKE_A_TIME_LIMIT = {Way.AGAIN: Refused("save() and break look like the end of a job's time", word="break")}
 ANOTHER_BATCH = {Way.RESIZED: Differs("the global batch follows the world size")}
 
 PROGRAMS = [
@@ -55,7 +56,7 @@ PROGRAMS = [
     Program(LOOPS, "gan", exceptions=RANDOM_NUMBERS),
     Program(LOOPS, "moving_average"),
     Program(LOOPS, "early_stopping", ranks=2),
-    Program(LOOPS, "saves_each_epoch_and_stops_at_a_target"),
+    Program(LOOPS, "saves_each_epoch_and_stops_at_a_target", exceptions=LIKE_A_TIME_LIMIT),
     Program(LOOPS, "curriculum"),
     Program(LOOPS, "active_learning"),
     Program(LOOPS, "hard_example_mining"),
