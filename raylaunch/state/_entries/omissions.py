@@ -1,7 +1,8 @@
-"""Refuses optimizers and schedulers that the training uses, but that no entry contains.
+"""Refuses optimizers, schedulers and other objects that the training uses, but that no entry contains.
 
 Such an object would begin again after each resume. The training loop reports each optimizer that steps. torch has no
-hook for schedulers, so this module looks for them among Python's objects when it checks their optimizer.
+hook for schedulers, so this module looks for them among Python's objects when it checks their optimizer. The same
+search finds the objects that `unsaved.py` judges.
 
 An optimizer has nothing to save if it has no state, or if that state lives within one step, as in the inner loop of
 meta-learning. An optimizer outside the entries is therefore refused only when it carries state into a second step, or
@@ -25,18 +26,24 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.swa_utils import AveragedModel
 
 from raylaunch.state import _tree
-from raylaunch.state._entries import objects
+from raylaunch.state._entries import objects, unsaved
 from raylaunch.state._entries.gradients import LeftGradient
 from raylaunch.state._messages import Messages
 
 _HARMLESS_IF = {
     "optimizer": "the program restores it, or it may begin again",
     "scheduler": "it is unused, or is set from state.step",
+    "average": "the program restores it, or this training doesn't update it",
+    "scaler": "the program restores it, or its scale may begin again",
+    "plain_loader": "the program skips ahead by state.step, or doesn't train on these batches",
 }
-#: The checks of the running loops. One loop may iterate several States, of which only one has the optimizer.
-_running_checks: weakref.WeakSet[OmissionCheck] = weakref.WeakSet()
+#: The types of the objects that may be omitted, and that `saved_objects_of` therefore reports.
+_SAVED_TYPES = (Optimizer, LRScheduler, Tensor, *unsaved.WATCHED_TYPES, *unsaved.DATA_TYPES)
+#: The checks of the open States. One loop may use several States, of which only one has the optimizer.
+_open_checks: weakref.WeakSet[OmissionCheck] = weakref.WeakSet()
 
 
 class OmissionCheck:
@@ -45,7 +52,7 @@ class OmissionCheck:
     Args:
         entries: The live dicts of the entries.
         messages: Records the refusal.
-        finds_schedulers: Whether to search for schedulers, which can take a few tenths of a second.
+        searches: Whether to search Python's objects, which can take a few tenths of a second.
         after_update: Receives each optimizer that has updated the entries.
     """
 
@@ -54,7 +61,7 @@ class OmissionCheck:
         entries: list[dict[str, Any]],
         *,
         messages: Messages,
-        finds_schedulers: bool,
+        searches: bool,
         after_update: Callable[[Optimizer], None],
     ) -> None:
         self.is_enabled = True
@@ -66,7 +73,7 @@ class OmissionCheck:
         self.update_count = 0
         self.entries = entries
         self._messages = messages
-        self._finds_schedulers = finds_schedulers
+        self._searches = searches
         self._after_update = after_update
         #: The `last_epoch` of each scheduler that is in no entry, and that hasn't been seen to step.
         self._idle_schedulers: list[tuple[weakref.ref[LRScheduler], int]] = []
@@ -79,13 +86,15 @@ class OmissionCheck:
         #: The ids at the beginning of the loop. The program's dict of entries keeps a replaced scheduler alive.
         self._first_ids: set[int] = set()
         #: The result of this step's search. A program may have an optimizer for each parameter.
-        self._schedulers: list[weakref.ref[LRScheduler]] | None = None
+        self._found: list[weakref.ref[Any]] | None = None
+        #: The watched objects, each with the values of `unsaved.progress_of` so far.
+        self._histories: list[tuple[weakref.ref[Any], list[Any]]] = []
         self._step = 0
         self._left_gradient: LeftGradient | None = None
+        _open_checks.add(self)
 
     def begin(self) -> None:
-        _running_checks.add(self)
-        if self.is_enabled and self._finds_schedulers:
+        if self.is_enabled and self._searches:
             self._first_ids = saved_ids_of(self.entries)
 
     def watch_gradient(self, parameters: list[Tensor]) -> None:
@@ -95,17 +104,21 @@ class OmissionCheck:
             self._left_gradient = LeftGradient(trained[0])
 
     def close(self) -> None:
-        _running_checks.discard(self)
+        _open_checks.discard(self)
         if self._left_gradient is not None:
             self._left_gradient.close()
 
-    def finish_step(self) -> None:
+    def finish_step(self, *, may_save_position: bool) -> None:
+        """Check the step. `may_save_position` says whether the State has a loader, or an entry in `per_rank`."""
+        # `_first_ids` is empty unless this rank searches, and the State has a model or an optimizer.
+        if self._step < unsaved.WATCHED_STEPS and self._first_ids and self._messages.is_first_start:
+            self._watch_objects(may_save_position=may_save_position)
         for reference, last_epoch in self._idle_schedulers.copy():
             if getattr(reference(), "last_epoch", last_epoch) != last_epoch:
                 self._idle_schedulers.remove((reference, last_epoch))
                 self._refuse("scheduler", reference())
         self._step += 1
-        self._schedulers = None
+        self._found = None
         self.optimizer_has_stepped = False
         self.has_updated_entries = False
 
@@ -147,33 +160,64 @@ class OmissionCheck:
             if type(optimizer) in self._searched_classes:  # The program may create a new optimizer in every epoch.
                 return
             self._searched_classes.add(type(optimizer))
-        if self._finds_schedulers:
+        if self._searches:
             self._check_schedulers(optimizer, self._saved_ids | self._first_ids)
 
-    def _check_schedulers(self, optimizer: Optimizer, saved_ids: set[int]) -> None:
-        if self._schedulers is None:
+    def _search(self) -> list[weakref.ref[Any]]:
+        """Return the process's schedulers. The first step's search also begins to watch the other objects."""
+        if self._found is None:
             # Unlike `isinstance`, this test doesn't wake lazy modules and proxies.
-            self._schedulers = [weakref.ref(item) for item in gc.get_objects() if issubclass(type(item), LRScheduler)]
-        own = [reference for reference in self._schedulers if getattr(reference(), "optimizer", None) is optimizer]
-        unsaved = [reference for reference in own if id(reference()) not in saved_ids]
-        has_saved_scheduler = len(unsaved) < len(own)
+            self._found = [
+                weakref.ref(item)
+                for item in gc.get_objects()
+                if issubclass(type(item), (LRScheduler, unsaved.WATCHED_TYPES))
+            ]
+            self._histories += [
+                (reference, [unsaved.progress_of(reference())])
+                for reference in self._found
+                if self._step == 0 and isinstance(reference(), unsaved.WATCHED_TYPES)
+            ]
+        return [reference for reference in self._found if isinstance(reference(), LRScheduler)]
+
+    def _watch_objects(self, *, may_save_position: bool) -> None:
+        if self._step == 0:  # A scaler may skip the optimizer's first steps.
+            self._search()
+        for reference, history in self._histories:
+            history.append(unsaved.progress_of(reference()))
+        if self._step + 1 == unsaved.WATCHED_STEPS:
+            saved = saved_objects_of([group for check in _open_checks for group in check.entries])
+            for reference, history in self._histories:
+                if name := unsaved.name_mistake(reference(), history, saved=saved, may_save_position=may_save_position):
+                    self._refuse_if_reachable(name, reference)
+
+    def _check_schedulers(self, optimizer: Optimizer, saved_ids: set[int]) -> None:
+        own = [reference for reference in self._search() if getattr(reference(), "optimizer", None) is optimizer]
+        omitted = [reference for reference in own if id(reference()) not in saved_ids]
+        has_saved_scheduler = len(omitted) < len(own)
         if has_saved_scheduler and id(optimizer) not in saved_ids:  # Many schedulers compute a rate from the last one.
             self._refuse("optimizer", optimizer)
-        for reference in unsaved:
+        for reference in omitted:
             last_epoch = getattr(reference(), "last_epoch", 0)
             self._idle_schedulers.append((reference, last_epoch))
             if self._messages.is_first_start and not has_saved_scheduler and last_epoch <= 0:
-                gc.collect()  # A scheduler that the program has dropped may remain in a reference cycle.
-                if reference() is not None:
-                    self._refuse("scheduler", reference())
+                self._refuse_if_reachable("scheduler", reference)
+
+    def _refuse_if_reachable(self, name: str, reference: weakref.ref[Any]) -> None:
+        gc.collect()  # An object that the program has dropped may remain in a reference cycle.
+        if reference() is not None:
+            self._refuse(name, reference())
 
     def _refuse(self, name: str, value: object) -> None:
-        if any(id(value) in saved_ids_of(check.entries) for check in _running_checks):
+        if any(id(value) in saved_ids_of(check.entries) for check in _open_checks):
             return
         self._messages.refuse_mistake(
             name,
-            f"the {name} {type(value).__name__} is in no entry, and would begin again after a resume. Add it before the"
-            f' loop, as in state["{name}"] = {name}, and choose another path if this one has checkpoints',
+            "the steps read a DataLoader whose position is in no entry, so each resume would begin its epoch again,"
+            " repeating some samples and missing others. Take the batches from state.loader(dataset,"
+            " global_batch_size).endless(), or pass a StatefulDataLoader in per_rank"
+            if name == "plain_loader"
+            else f"the {name} {type(value).__name__} is in no entry, and would begin again after a resume. Add it"
+            f' before the loop, as in state["{name}"] = {name}, and choose another path if this one has checkpoints',
             harmless_if=_HARMLESS_IF[name],
         )
 
@@ -194,7 +238,11 @@ def is_optimizer_of_entries(optimizer: Optimizer, saved_ids: set[int]) -> bool:
 
 
 def saved_ids_of(entries: list[dict[str, Any]]) -> set[int]:
-    """Return the ids of the optimizers, schedulers and tensors in the entries and in the attributes of wrappers."""
+    return set(saved_objects_of(entries))
+
+
+def saved_objects_of(entries: list[dict[str, Any]]) -> dict[int, Any]:
+    """Return the objects of the `_SAVED_TYPES` in the entries and in the attributes of wrappers, by their ids."""
     values = {}
     pending: list[Any] = list(entries)
     while pending:
@@ -202,7 +250,7 @@ def saved_ids_of(entries: list[dict[str, Any]]) -> set[int]:
         if type(value) not in _tree.SCALAR_TYPES and id(value) not in values:
             values[id(value)] = value
             pending += _saved_children(value)
-    return {key for key, value in values.items() if isinstance(value, (Optimizer, LRScheduler, Tensor))}
+    return {key: value for key, value in values.items() if issubclass(type(value), _SAVED_TYPES)}
 
 
 def _saved_children(value: Any) -> list[Any]:
@@ -211,7 +259,7 @@ def _saved_children(value: Any) -> list[Any]:
     attributes = list(_tree.attributes_of(value).values())
     state_dict = getattr(type(value), "state_dict", None)
     if state_dict is nn.Module.state_dict:
-        return list(value.parameters())
+        return [*value.parameters(), *(module for module in value.modules() if isinstance(module, AveragedModel))]
     if state_dict is Optimizer.state_dict:  # SAM's inner optimizer isn't saved, unless both share their state.
         return [inner for inner in attributes if isinstance(inner, Optimizer) and inner.state is value.state]
     if isinstance(value, LRScheduler):
@@ -220,6 +268,6 @@ def _saved_children(value: Any) -> list[Any]:
         with contextlib.suppress(ValueError):  # A variable of the closure has no value yet.
             variables = inspect.getclosurevars(state_dict)
             named = (*variables.nonlocals.values(), *variables.globals.values())
-            attributes += [item for item in named if issubclass(type(item), Optimizer | LRScheduler)]
+            attributes += [item for item in named if issubclass(type(item), _SAVED_TYPES)]
     items = _tree.items_of(value)
     return [*attributes, *(items.values() if isinstance(items, dict) else items)]

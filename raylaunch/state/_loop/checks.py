@@ -43,13 +43,14 @@ class StepChecks:
     ) -> None:
         self._status = status
         self._contents = contents
+        self._sources = sources
         self._messages = messages
         self._is_new_training = status.position.loop == NO_LOOP
         self.partial_batches = PartialBatches(sources, messages=messages)
         self.omissions = OmissionCheck(
             [contents.entries, contents.per_rank],
             messages=messages,
-            finds_schedulers=rank == 0 and is_first_generation() and self._is_new_training,
+            searches=rank == 0 and is_first_generation() and self._is_new_training,
             after_update=self.partial_batches.after_update,
         )
         self.unused_state = UnusedStateCheck(contents, messages=messages)
@@ -129,7 +130,7 @@ class StepChecks:
             parameters = self._contents.warn_about_pending_gradients()
             if is_first_generation() and not self._contents.is_driven:
                 self.omissions.watch_gradient(parameters)
-        self.omissions.finish_step()
+        self.omissions.finish_step(may_save_position=bool(self._sources or self._contents.per_rank))
 
         step = self._status.position.step
         if step == self._status.resumed_step > 0:  # The program may have asked for its shard during this step.
