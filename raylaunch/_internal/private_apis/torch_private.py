@@ -16,7 +16,7 @@ import json
 import os
 import sys
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
@@ -296,6 +296,12 @@ def reduce_typed_storage(storage: torch.TypedStorage) -> Any:
     if not hasattr(storage, "_untyped_storage"):
         return NotImplemented
     return with_dtype, (storage._untyped_storage, storage.dtype)
+
+
+def have_crossed_processes(storages: Iterable[torch.UntypedStorage]) -> bool:
+    """Return whether `multiprocessing` has sent or received each storage, which makes it shared (torch 2.13)."""
+    cache = getattr(sys.modules.get("torch.multiprocessing.reductions"), "shared_cache", {})
+    return {storage._cdata for storage in storages} <= {reference.cdata for reference in list(cache.values())}
 
 
 def with_dtype(storage: torch.UntypedStorage | torch.TypedStorage, dtype: torch.dtype) -> torch.TypedStorage:

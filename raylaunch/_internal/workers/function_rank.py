@@ -95,10 +95,11 @@ _DEBUGGER_ADVICE = (
     " env={'RAY_DEBUG': '1'} for Ray's debugger in VS Code. Breakpoints also work in a script that `raylaunch run` has"
     " started in a terminal"
 )
-_SEED_WARNING = (
+_SEED_ADVICE = (
     "the driver has seeded torch, but train_fn hasn't, and the ranks don't inherit the seed. Each rank draws other"
     " random numbers, so random_split would give each rank another split. Call torch.manual_seed in train_fn: with the"
-    " same seed for equal numbers, or with the seed plus the rank for different numbers"
+    " same seed for equal numbers, or with the seed plus the rank for different numbers. If the ranks need no seed, set"
+    ' os.environ["RAYLAUNCH_ALLOW"] = "seed" before the run'
 )
 
 
@@ -125,6 +126,9 @@ class FunctionRank(WorkerProcess):
         self._value: Any = None
         self._is_training = False
         self._must_check_seed = False
+        #: The place of the script's seed, if this rank may still refuse the run for missing that seed.
+        self._top_level_seed = ""
+        self._refusal: Ending | None = None
         #: The default process group, or None before the first optimizer step. See `_keep_process_group_alive`.
         self._process_group: ProcessGroup | None = None
 
@@ -231,6 +235,7 @@ class FunctionRank(WorkerProcess):
         # The agent calls `run` even if joining has failed, so train_fn becomes available only on success.
         self._call = call
         self._must_check_seed = config.is_driver_seeded and rank.assignment.rank == 0
+        self._top_level_seed = config.top_level_seed if rank.assignment.generation == 1 else ""
         return None
 
     def run(self) -> tuple[Ending, bytes | None]:
@@ -245,7 +250,7 @@ class FunctionRank(WorkerProcess):
         self._value = outcome.value
         self._is_training = False
 
-        ending = self._explain_second_join(outcome.ending)
+        ending = self._refusal or self._explain_second_join(outcome.ending)
         if ending.traceback:
             print_to_log(ending.traceback)
         # If train_fn called os.fork, the child process arrives here too. Only the rank may reply to the agent.
@@ -258,13 +263,19 @@ class FunctionRank(WorkerProcess):
         return ending, outcome.pickled_exception
 
     def _check_seed(self) -> None:
-        """Warn if only the driver has a seed. The check runs after the first optimizer step, or else at the end.
+        """Refuse or warn if only the driver has a seed. This runs after the first optimizer step, or else at the end.
 
-        The seed isn't copied, because a program may just as well rely on different noise in each rank.
+        The seed isn't copied, because a program may just as well rely on different noise in each rank. A function that
+        has returned only gets the warning, because a refusal would lose its result.
         """
-        if self._must_check_seed and not seeds.is_rank_seeded():
-            show_message(self._config.directory, _SEED_WARNING, topic="seed", seconds=1.0)
+        is_seed_missed = self._must_check_seed and not seeds.is_rank_seeded()
         self._must_check_seed = False
+        if is_seed_missed and self._top_level_seed and self._is_training and seeds.has_rank_drawn():
+            message = f"{self._top_level_seed}: {_SEED_ADVICE}"
+            self._refusal = Ending(EndKind.CANNOT_WORK, message=message, _cause=Cause.WRONG_SETUP)
+            raise SystemExit(message)  # A loop that skips failed steps with `except Exception` must end too.
+        if is_seed_missed:
+            show_message(self._config.directory, _SEED_ADVICE, topic="seed", seconds=1.0)
 
     def _explain_second_join(self, ending: Ending) -> Ending:
         """Return `ending`, or a fatal `Ending` with advice if the program has initialized a second process group."""

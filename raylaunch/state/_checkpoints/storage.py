@@ -62,6 +62,7 @@ LISTING_RETRIES = 3
 #: The temporary directories in which Ray 2.60 runs a program, by a pattern of their paths.
 _TEMPORARY_DIRECTORIES = {
     "*/runtime_resources/working_dir_files/*": "Ray's temporary copy of the working_dir",
+    "*/session_????-??-??_??-??-??_*/artifacts/*": "the temporary working directory of a TorchTrainer",
     "*/session_*/artifacts/*/working_dirs/*": "the temporary directory of a Tune trial",
 }
 #: The names under which this process has opened paths (see `ownership.py`).

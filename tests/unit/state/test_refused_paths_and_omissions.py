@@ -58,7 +58,12 @@ def test_the_earlier_run_counts_although_the_later_run_has_finished_at_a_higher_
 
 
 @pytest.mark.parametrize(
-    "directory", ["runtime_resources/working_dir_files/code", "session_1/artifacts/a/working_dirs/b"]
+    "directory",
+    [
+        "runtime_resources/working_dir_files/code",
+        "session_1/artifacts/a/working_dirs/b",
+        "session_2026-03-01_12-00-00_123456_78/artifacts/experiment",
+    ],
 )
 def test_a_path_in_rays_temporary_files_can_only_be_loaded(tmp_path, monkeypatch, directory):
     (tmp_path / directory).mkdir(parents=True)

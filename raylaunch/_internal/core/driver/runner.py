@@ -39,7 +39,7 @@ from raylaunch._internal.core.coordinator.actor import start_coordinator
 from raylaunch._internal.core.coordinator.decisions.graceful_exit import SAVE_REMINDER_INTERVAL
 from raylaunch._internal.core.coordinator.journal import Journal, short_name
 from raylaunch._internal.core.coordinator.liveness import raylet_addresses
-from raylaunch._internal.core.driver import placement
+from raylaunch._internal.core.driver import placement, script_mistakes
 from raylaunch._internal.core.driver.caller import Caller, raise_if_cancelled
 from raylaunch._internal.core.driver.connection import connect, is_own_connection
 from raylaunch._internal.core.driver.console_logging import flush_messages
@@ -48,7 +48,6 @@ from raylaunch._internal.core.driver.environment import inheritances, priority_v
 from raylaunch._internal.core.driver.hooks import check_plugin_options, driver_functions
 from raylaunch._internal.core.driver.loop import DriverLoop
 from raylaunch._internal.core.driver.private_ray import fitting_worker_resources
-from raylaunch._internal.core.driver.script_mistakes import refuse_drivers_context, refuse_further_copy
 from raylaunch._internal.core.driver.signals import (
     debounce_stop_signals,
     handle_preemption_signal,
@@ -62,7 +61,7 @@ from raylaunch._internal.core.plugin_loader import WorkerPackage
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.events import StopSource
 from raylaunch._internal.core.protocol.rank_command import Entry, Logs, RankCommand
-from raylaunch._internal.core.rank import seeds, spawn_settings, torch_settings
+from raylaunch._internal.core.rank import spawn_settings, torch_settings
 from raylaunch._internal.core.rank.log_settings import current_log_settings
 from raylaunch._internal.core.system import run_folders, shared_folders
 from raylaunch._internal.core.system.background import call_within
@@ -146,8 +145,9 @@ def execute_run(
     options = replace(options, log_dir=options.log_dir or run_folders.default_log_dir() or None)
     team_group = run_folders.team_group() if options.log_dir else None
     if pickled_call is not None:
-        refuse_further_copy(environment.variables)
-        refuse_drivers_context(pickled_call.variable_names, environment.variables)
+        script_mistakes.refuse_further_copy(environment.variables)
+        script_mistakes.refuse_drivers_context(pickled_call.variable_names, environment.variables)
+        script_mistakes.refuse_shared_memory(pickled_call, environment.variables)
     connect(options)
 
     spec = _build_spec(options, run_id, plugins=plugins, command=command)
@@ -385,7 +385,8 @@ def _worker_config(
         log_settings=current_log_settings() if command.entry is Entry.FUNCTION else None,
         spawn_settings=spawn_settings.current_settings() if command.entry is Entry.FUNCTION else {},
         torch_settings=torch_settings.changed_settings(),
-        is_driver_seeded=seeds.has_program_seed(),
+        is_driver_seeded=script_mistakes.is_seed_missed(environment.variables),
+        top_level_seed=script_mistakes.find_top_level_seed(environment.variables),
     )
 
 

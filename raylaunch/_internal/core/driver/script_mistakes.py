@@ -1,6 +1,7 @@
-"""Refuses two mistakes of a script, either of which would train wrongly without an error. `runner.py` calls this.
+"""Refuses the mistakes of a script that would train wrongly without an error. `runner.py` calls this.
 
 The script may send the driver's rank or device to all ranks, or a launcher may have started the script several times.
+A port from `mp.spawn` may also expect the ranks to share its tensors, or to run the line that seeds torch.
 """
 
 from __future__ import annotations
@@ -9,13 +10,15 @@ import ast
 import inspect
 import linecache
 import logging
+import sys
 from collections.abc import Collection, Iterator, Mapping
 from types import CodeType
 
 import ray
 
 from raylaunch._internal.core.pickling import changed_objects
-from raylaunch._internal.core.rank import current
+from raylaunch._internal.core.pickling.pickled_call import PickledCall
+from raylaunch._internal.core.rank import current, seeds
 from raylaunch._internal.core.system.env import JOB_DIRECTORY, RUNS_SCRIPT
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.private_apis import ray_private
@@ -52,6 +55,42 @@ def refuse_further_copy(environ: Mapping[str, str]) -> None:
             f" run of its own, and write to the same files. To train once, use `{command}`. If the runs are meant to be"
             f' separate, as in a sweep, set os.environ["{ALLOW}"] = "copies" before the run'
         )
+
+
+def refuse_shared_memory(call: PickledCall, environ: Mapping[str, str]) -> None:
+    """Raise `ConfigError` for a tensor that the program has moved to shared memory, and warn about any other one."""
+    if not call.has_shared_memory or "shared_memory" in environ.get(ALLOW, ""):
+        return
+    problem = (
+        "train_fn or its arguments contain a tensor in shared memory, but each rank gets its own copy, so a rank's"
+        " changes reach neither the driver nor the other ranks. Remove the call of share_memory, and return the results"
+        f' from train_fn. If the ranks only read the tensor, set os.environ["{ALLOW}"] = "shared_memory" before the run'
+    )
+    if call.is_shared_on_purpose and _is_first_start(environ):
+        raise ConfigError(problem)
+    logging.getLogger("raylaunch").warning(problem)
+
+
+def find_top_level_seed(environ: Mapping[str, str]) -> str:
+    """Return the place of a seeding call that a child of `mp.spawn` would repeat, or "" if no rank may refuse the run.
+
+    Such a child skips the block below `if __name__ == "__main__"`. The main module of pytest or a notebook has no seed.
+    """
+    path = getattr(sys.modules.get("__main__"), "__file__", None) or ""
+    statements = _parse(path).body if _is_first_start(environ) else []
+    repeated = [node for node in statements if "__name__" not in _names(getattr(node, "test", None))]
+    calls = [node for node in _descendants(ast.Module(repeated, [])) if isinstance(node, ast.Call)]
+    return next((f"{path}:{call.lineno}" for call in calls if "seed" in ast.unparse(call.func).lower()), "")
+
+
+def is_seed_missed(environ: Mapping[str, str]) -> bool:
+    """Return whether the driver has seeded torch, and the user hasn't accepted that the ranks lack this seed."""
+    return seeds.has_program_seed() and "seed" not in environ.get(ALLOW, "")
+
+
+def _is_first_start(environ: Mapping[str, str]) -> bool:
+    """Return whether somebody is likely to watch this run, unlike a driver's later run or a requeued job."""
+    return not changed_objects.has_driver_trained and environ.get("SLURM_RESTART_COUNT", "0") in ("", "0")
 
 
 def refuse_drivers_context(sent_names: Collection[str], environ: Mapping[str, str]) -> None:
@@ -121,15 +160,19 @@ def _follow_value(code: CodeType, line: int, *, through_calls: bool) -> tuple[se
 
 def _statements(code: CodeType) -> list[ast.stmt]:
     """Return the statements of a module or function in order. A nested definition counts as one statement."""
-    try:
-        scope: ast.AST = ast.parse("".join(linecache.getlines(code.co_filename)))
-    except SyntaxError:  # The file is being edited.
-        return []
+    scope: ast.AST = _parse(code.co_filename)
     if code.co_name != "<module>":
         definitions = [node for node in ast.walk(scope) if isinstance(node, _SCOPES) and node.name == code.co_name]
         later_definitions = [node for node in definitions if node.lineno >= code.co_firstlineno]
         scope = min(later_definitions, key=lambda node: node.lineno, default=ast.Pass())
     return [node for node in _descendants(scope) if isinstance(node, ast.stmt)]
+
+
+def _parse(path: str) -> ast.Module:
+    try:
+        return ast.parse("".join(linecache.getlines(path)))
+    except SyntaxError:  # The file is being edited.
+        return ast.parse("")
 
 
 def _descendants(parent: ast.AST) -> Iterator[ast.AST]:

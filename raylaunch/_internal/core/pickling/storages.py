@@ -26,12 +26,13 @@ class StorageMixin:
 
     #: Whether the receiver gets all storages on the CPU, instead of on their original devices.
     moves_to_cpu = False
-    #: Whether a storage in shared memory has been pickled.
-    has_shared_memory = False
+    #: The pickled storages that are in shared memory.
+    shared_storages: tuple[UntypedStorage, ...] = ()
 
     def reducer_override(self, value: Any) -> Any:
-        if type(value) is getattr(sys.modules.get("torch"), "UntypedStorage", None):
-            self.has_shared_memory |= value.device.type == "cpu" and value.is_shared()
+        is_storage = type(value) is getattr(sys.modules.get("torch"), "UntypedStorage", None)
+        if is_storage and value.device.type == "cpu" and value.is_shared():
+            self.shared_storages += (value,)
         reduce_tuple = reduce_storage(value, moves_to_cpu=self.moves_to_cpu)
         if reduce_tuple is None:
             return super().reducer_override(value)  # type: ignore[misc]

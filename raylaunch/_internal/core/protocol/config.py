@@ -80,6 +80,8 @@ class WorkerConfig:
     #: The global settings of torch that the driver has changed, and whether the driver's program has seeded torch.
     torch_settings: dict[str, Any] = field(default_factory=dict)
     is_driver_seeded: bool = False
+    #: The file and line at which the script seeds, if a rank that misses this seed refuses the run.
+    top_level_seed: str = ""
     #: The agent's directory, the node's address, and the raylet process. These fields are only set in a node copy.
     directory: str = ""
     host: str = ""

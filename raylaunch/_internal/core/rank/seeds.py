@@ -106,6 +106,13 @@ def is_rank_seeded() -> bool:
     return not _seeder().owns("torch.random")
 
 
+def has_rank_drawn() -> bool:
+    """Return whether torch's global generator for the CPU has drawn any number since it was seeded."""
+    torch = sys.modules["torch"]
+    unused_generator = torch.Generator().manual_seed(torch.initial_seed())
+    return not torch.equal(torch.get_rng_state(), unused_generator.get_state())
+
+
 def _follows_seed(name: str, seed: int) -> bool:
     """Return whether a generator is still in the sequence of `seed`. Only torch's generator remembers its seed."""
     if name == "torch.random":

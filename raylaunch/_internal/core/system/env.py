@@ -88,6 +88,8 @@ _READ_AT_START = (
 #: A runtime_env can't remove a variable. For these variables, an empty value has the same effect.
 _EMPTY_MEANS_UNSET = ("LD_*", "LANG", "LC_*", "TMPDIR", "PYTHON*", "OPENBLAS_*", "NPY_*")
 THREADS = "OMP_NUM_THREADS"
+#: The default of every rank. With Python's random seed, `list(set(names))` would have another order in each process.
+FIXED_HASH_SEED = {"PYTHONHASHSEED": "0"}
 
 
 def import_env(*, use_gpu: bool) -> dict[str, str]:
@@ -116,7 +118,7 @@ def process_env(
         cwd: The rank's working directory. Relative entries of PYTHONPATH are resolved against it, because the
             forkserver runs in a different directory.
     """
-    environ = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1", **inherited.defaults}
+    environ = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1", **FIXED_HASH_SEED, **inherited.defaults}
     if use_cpu:
         # Without this variable, accelerate treats each CPU rank as an independent job.
         environ.setdefault("ACCELERATE_USE_CPU", "true")

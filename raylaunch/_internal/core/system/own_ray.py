@@ -17,7 +17,7 @@ import warnings
 from collections.abc import Iterator, Mapping
 from typing import Any, Literal
 
-from raylaunch._internal.core.system.env import CUDA, HIP, ROCR, device_order, violated_mask
+from raylaunch._internal.core.system.env import CUDA, FIXED_HASH_SEED, HIP, ROCR, device_order, violated_mask
 from raylaunch._internal.core.system.shared_folders import is_private, make_private
 from raylaunch._internal.core.system.temporary_env import environment
 from raylaunch._internal.options.timeouts import LONG_OUTAGE_SECONDS, longest_silence
@@ -40,6 +40,8 @@ VARIABLES = {
     # still last for 10 s in all.
     "RAY_raylet_client_connect_timeout_milliseconds": "100",
     "RAY_raylet_client_num_connect_attempts": "100",
+    # Without this variable in the raylet, each rank's actor would need a runtime_env.
+    **FIXED_HASH_SEED,
 }
 
 #: The head's arguments for `ray.init`. Even without a dashboard and without usage statistics, Ray 2.60 starts the

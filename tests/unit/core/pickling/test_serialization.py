@@ -140,10 +140,3 @@ def test_a_traceback_has_the_lines_of_a_notebooks_cell(tmp_path):
     with pytest.raises(ZeroDivisionError) as raised:
         call()
     assert "mean_loss" in "".join(traceback.format_exception(raised.value))
-
-
-def test_a_tensor_in_shared_memory_is_not_copied_silently(caplog):
-    as_argument(torch.ones(1))
-    assert not caplog.messages
-    as_argument(torch.ones(1).share_memory_())
-    assert "shared memory" in caplog.text

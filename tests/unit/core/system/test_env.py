@@ -96,6 +96,7 @@ def test_a_rank_has_torchruns_whole_environment():
         "TORCHELASTIC_USE_AGENT_STORE": "False",
         "TORCHELASTIC_ERROR_FILE": "/tmp/error.json",
         "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
+        "PYTHONHASHSEED": "0",
         "CUDA_VISIBLE_DEVICES": "2,3",
         "RAYLAUNCH_RUN_ID": "abc",
         "RAYLAUNCH_GENERATION": "4",
