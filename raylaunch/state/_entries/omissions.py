@@ -110,7 +110,7 @@ class OmissionCheck:
 
     def finish_step(self, *, may_save_position: bool) -> None:
         """Check the step. `may_save_position` says whether the State has a loader, or an entry in `per_rank`."""
-        # `_first_ids` is empty unless this rank searches, and the State has a model or an optimizer.
+        # `_first_ids` is empty unless this rank searches.
         if self._step < unsaved.WATCHED_STEPS and self._first_ids and self._messages.is_first_start:
             self._watch_objects(may_save_position=may_save_position)
         for reference, last_epoch in self._idle_schedulers.copy():
@@ -180,7 +180,8 @@ class OmissionCheck:
         return [reference for reference in self._found if isinstance(reference(), LRScheduler)]
 
     def _watch_objects(self, *, may_save_position: bool) -> None:
-        if self._step == 0:  # A scaler may skip the optimizer's first steps.
+        # A scaler may skip the optimizer's first steps. A loop without any optimizer doesn't pay for the search.
+        if self._step == 0 and (self.optimizer_has_stepped or _has_optimizer(self.entries)):
             self._search()
         for reference, history in self._histories:
             history.append(unsaved.progress_of(reference()))
@@ -220,6 +221,10 @@ class OmissionCheck:
             f' before the loop, as in state["{name}"] = {name}, and choose another path if this one has checkpoints',
             harmless_if=_HARMLESS_IF[name],
         )
+
+
+def _has_optimizer(entries: list[dict[str, Any]]) -> bool:
+    return any(isinstance(item, Optimizer) for item in saved_objects_of(entries).values())
 
 
 def _states_of(optimizer: Optimizer) -> list[Any]:

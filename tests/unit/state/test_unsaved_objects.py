@@ -74,7 +74,7 @@ def train_average(training, *, follows_advice, options, steps, entry=lambda aver
     return values_of(average.state_dict())
 
 
-@mistake("average")
+@mistake("average", nightly)
 def an_average_of_every_step(training, **arguments):
     return train_average(training, steps=range(9), **arguments)
 
@@ -104,7 +104,7 @@ def train_scaled(training, scaler, *, follows_advice, options):
     return scaler.state_dict()
 
 
-@mistake("scaler")
+@mistake("scaler", nightly)
 def a_scaler(training, **arguments):
     return train_scaled(training, GradScaler("cpu", growth_interval=4), **arguments)
 
@@ -130,7 +130,7 @@ def a_loader_in_zip(training, **arguments):
     train_on(training, plain_loader(sampler=DistributedSampler(range(40), num_replicas=1, rank=0)), **arguments)
 
 
-@mistake("plain_loader")
+@mistake("plain_loader", nightly)
 def a_loader_in_a_generator(training, **arguments):
     train_on(training, endless(plain_loader(shuffle=True)), **arguments)
 
@@ -198,7 +198,7 @@ def correct(*marks):
     return lambda program: CORRECT.append(pytest.param(program, id=program.__name__, marks=marks))
 
 
-@correct()
+@correct(nightly)
 def an_average_whose_module_and_count_are_entries(training):
     average = AveragedModel(training.model)
     parts = {"weights": average.module, "count": average.n_averaged}
@@ -259,7 +259,7 @@ def an_unreachable_average_in_a_cycle(training):
         gc.enable()
 
 
-@correct()
+@correct(nightly)
 def an_unused_average_of_a_refused_cell_beside_the_saved_one(training):
     averages = [AveragedModel(training.model), AveragedModel(training.model)]
     train(training, average=averages[1])
@@ -272,7 +272,7 @@ def objects_whose_constructors_have_failed(training):
     del remains
 
 
-@correct()
+@correct(nightly)
 def a_disabled_scaler(training):
     scaler = GradScaler("cpu", enabled=False)
     with training.state() as state:
@@ -340,7 +340,7 @@ def a_stateful_loader_in_per_rank(training):
     train(training, batches=endless(loader), per_rank={"loader": loader})
 
 
-@correct()
+@correct(nightly)
 def a_loader_that_saves_a_position_for_all_ranks(training):
     class CountingLoader(DataLoader):
         count = 0
@@ -415,6 +415,7 @@ def test_all_ranks_refuse_before_the_spoiled_steps_are_saved(cluster, tmp_path):
     assert cluster.run("aa", program) == [0, 0]
 
 
+@nightly
 def test_another_open_state_may_save_the_average(tmp_path):
     training = Training()
     average = AveragedModel(training.model)
