@@ -60,6 +60,30 @@ def test_a_private_ray_is_on_loopback_in_a_private_directory_and_is_still_found(
     assert (tmp_path / "private.html").exists()
 
 
+ASKS_FOR_NODES = """
+import os, subprocess, sys, ray, raylaunch
+
+assert list(raylaunch.run(int, args=("7",), spares=0, backend=None, preload=None)) == [7]
+client = "import sys, ray; ray._raylet.GcsClient(address=sys.argv[1]).get_all_node_info(timeout=10)"
+command = [sys.executable, "-c", client, ray.get_runtime_context().gcs_address]
+subprocess.run(command, check=True)
+stranger = {**os.environ, "RAY_AUTH_MODE": "disabled", "RAY_py_gcs_connect_timeout_s": "3"}
+print(subprocess.run(command, env=stranger, stderr=subprocess.STDOUT).returncode)
+"""
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("is_disabled", [False, True])
+def test_a_private_ray_refuses_a_client_without_the_token(empty_machine, tmp_path, monkeypatch, is_disabled):
+    monkeypatch.delenv("RAY_AUTH_MODE", raising=False)
+    environment = {**os.environ, "RAY_ADDRESS": "local", "RAY_AUTH_TOKEN_PATH": str(tmp_path / "token")}
+    environment |= {"RAY_AUTH_MODE": "disabled"} if is_disabled else {}
+    command = [sys.executable, "-c", ASKS_FOR_NODES]
+    output = subprocess.check_output(command, cwd=tmp_path, env=environment, text=True, timeout=2 * LONGEST)
+    assert (output.splitlines()[-1] == "0") == is_disabled, output
+    assert ("token" in output.lower()) != is_disabled, output
+
+
 @pytest.mark.nightly
 def test_a_local_cluster_keeps_its_files_in_a_private_directory(empty_machine):
     empty_machine.chmod(0o1777)

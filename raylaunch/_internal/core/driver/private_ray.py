@@ -43,6 +43,8 @@ def start_private_ray(spec: RunSpec, init_options: Mapping[str, Any]) -> None:
     global _uncounted_start_seconds  # noqa: PLW0603 - a process has only one connection to Ray
     started_at = time.monotonic()
     auth_token.provide_token(has_followers=False)
+    if not auth_token.is_disabled():
+        ray_private.set_auth_mode("token")  # Ray 2.60 does this by itself, but Ray 2.55 doesn't.
     outage_variables = own_ray.outage_variables(own_ray.outage_seconds(spec.timeouts.unreachable))
 
     def start() -> None:
