@@ -14,7 +14,7 @@ import time
 from dataclasses import replace
 from typing import Any
 
-from raylaunch._internal.core.system import run_folders, shared_folders
+from raylaunch._internal.core.system import file_clocks, run_folders, shared_folders
 from raylaunch._internal.plugins.status.coordinator import ENDED, NO_STEP, RunStatus, without_driver
 from raylaunch._internal.plugins.status.releases import parse_status
 from raylaunch._internal.text import printable
@@ -22,7 +22,7 @@ from raylaunch._internal.text import printable
 logger = logging.getLogger("raylaunch")
 
 #: A driver counts as dead once its status is this many seconds old. NFS may hide a new file for 60 s, and the rest
-#: allows for the driver's `MAX_PUBLISH_INTERVAL` and for clock skew.
+#: allows for the driver's `MAX_PUBLISH_INTERVAL`.
 MAX_SILENCE = 90.0
 
 
@@ -48,6 +48,7 @@ def status_beside(journal: str) -> RunStatus | None:
     """Return the status of a journal's submission, or None if the submission is unreadable or untrusted."""
     try:
         status = _read_status(journal)
+        is_silent = status.state not in ENDED and _seconds_of_silence(journal) > MAX_SILENCE
     except OSError:
         return None
     except (AttributeError, LookupError, TypeError, ValueError):
@@ -56,8 +57,15 @@ def status_beside(journal: str) -> RunStatus | None:
         return None
     if status.journal != journal:  # This machine mounts the folder elsewhere.
         status = replace(status, journal=journal)
-    is_silent = status.state not in ENDED and time.time() - status.written > MAX_SILENCE
     return _final_status(status) if is_silent else status
+
+
+def _seconds_of_silence(journal: str) -> float:
+    """Return the age of a submission's status, or of its journal if it has none. The driver's clock may differ."""
+    folder = os.path.dirname(journal)
+    status_file = os.path.join(folder, run_folders.STATUS_FILE)
+    written = os.path.getmtime(status_file if os.path.exists(status_file) else journal)
+    return time.monotonic() - file_clocks.to_monotonic(written, directory=folder)
 
 
 def _final_status(status: RunStatus) -> RunStatus:

@@ -79,6 +79,15 @@ def test_a_run_has_died_once_its_status_is_old(log_dir, output):
     assert states(output) == [("vanished", "died"), ("alive", "training")]
 
 
+@pytest.mark.parametrize("skew", [-300, 300])
+def test_the_readers_clock_does_not_decide_whether_a_run_has_died(log_dir, output, monkeypatch, skew):
+    submit(log_dir, "vanished", "", Activity.TRAINING, age=100)
+    submit(log_dir, "alive", "", Activity.TRAINING)
+    real_time = time.time
+    monkeypatch.setattr(time, "time", lambda: real_time() + skew)
+    assert states(output) == [("vanished", "died"), ("alive", "training")]
+
+
 @pytest.mark.parametrize(
     ("age", "message"), [(0, "Run `raylaunch stop job` on a node of its cluster"), (100, "has already ended: died")]
 )

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 
-from raylaunch._internal.plugins.kept_sources.store import SourceStore
+from tests.helpers.kept_sources import begin_run, retarget
 
 PROGRAM = """
 import json, os, pathlib, pickle, shutil, subprocess
@@ -59,12 +57,36 @@ if os.environ["RAYLAUNCH_GENERATION"] == "1":
 )
 def test_a_restart_ignores_an_edit_but_reads_what_the_program_writes_or_polls(project, action, expected):
     program = project({"train": PROGRAM.replace("ACTION", action)})
-    program.agent.close()  # This socket never replies, and a rank waits for the reply when it reports an edit.
     (program.folder / "settings").mkdir()
     (program.folder / "settings" / "config.json").write_text("1")
-    store = SourceStore(program.config.directory)
-    store.directory.mkdir()
-    store.set_times(unedited_at=time.time(), first_generation_at=time.time())
+    begin_run(program)
+
+    assert program.fork(0, 1)[0].strip() == "1 1 True True"
+    assert program.fork(0, 2)[0].strip() == f"{expected} {expected} True True"
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    ("action", "expected"),
+    [
+        pytest.param("subprocess.run(['ln', '-sfn', write_new_folder(), file.parent], check=True)", 1, id="update"),
+        pytest.param("file.parent.unlink(); file.parent.symlink_to(write_new_folder())", 2, id="new link"),
+        pytest.param("os.symlink(write_new_folder(), 'new'); os.replace('new', file.parent)", 2, id="replaced link"),
+        pytest.param(
+            "shutil.rmtree(file.parent.resolve()); file.parent.unlink(); file.parent.symlink_to(write_new_folder())",
+            2,
+            id="dangling link",
+        ),
+        pytest.param("file.resolve().write_text('2')", 2, id="write by the real path"),
+        pytest.param("file.write_text('2')", 2, id="write through the link"),
+    ],
+)
+def test_a_restart_ignores_a_links_new_target_unless_the_program_has_set_it(project, action, expected):
+    program = project({"train": PROGRAM.replace("ACTION", action)})
+    (program.folder / "first").mkdir()
+    (program.folder / "first/config.json").write_text("1")
+    retarget(program.folder / "settings", "first")
+    begin_run(program)
 
     assert program.fork(0, 1)[0].strip() == "1 1 True True"
     assert program.fork(0, 2)[0].strip() == f"{expected} {expected} True True"

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 import time
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from raylaunch._internal.core.node.rank_requests import RequestServer
+from raylaunch._internal.core.protocol.rank_command import Entry, RankCommand
+from raylaunch._internal.core.system import file_clocks
 from raylaunch._internal.plugins.kept_sources import agent, driver
-from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources
+from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources, TimesRequested
 from raylaunch._internal.plugins.kept_sources.store import SourceStore
+from tests.helpers.kept_sources import begin_run, retarget
 from tests.helpers.specs import make_spec
 
 SHOWS_VALUES = """
@@ -50,13 +55,15 @@ def kept_project(project):
 
     def make(files, **options):
         made = project(files, **options)
-        made.agent.close()  # This socket never replies, and a rank waits for the reply when it reports an edit.
-        store = SourceStore(made.config.directory)
-        store.directory.mkdir()
-        store.set_times(unedited_at=time.time(), first_generation_at=time.time())
+        begin_run(made)
         return made
 
     return make
+
+
+def start_agent(directory, settings, *, emit):
+    config = SimpleNamespace(spec=make_spec(), directory=str(directory), command=RankCommand(Entry.FUNCTION, "train"))
+    return config, agent.hooks(SimpleNamespace(config=config, node="node", emit=emit, take_settings=lambda _: settings))
 
 
 def edit_all_files(folder):
@@ -179,7 +186,7 @@ def test_a_module_that_only_another_machine_has_had_is_found_only_after_a_deleti
     """
     made = kept_project({"train": train})
     store = SourceStore(made.config.directory)
-    store.set_times(unedited_at=made.folder.stat().st_ctime + (-1 if is_deleted else 1))
+    store.set_times(unedited_at=time.monotonic() + (-60 if is_deleted else 60))
     for name in ("app.py", "app_package/__init__.py", "app_namespace/net.py", "pytest.py"):
         store.receive(str(made.folder / name), b"")
     assert made.fork(0, 1)[0] == f"{[is_deleted] * 3}\nTrue\n"
@@ -193,7 +200,7 @@ def test_the_files_of_a_node_that_boots_during_the_run_count_as_edits_only_if_th
     commands = {}
     workers = SimpleNamespace(reply=commands.__setitem__)
     hooks = driver.hooks(SimpleNamespace(config=SimpleNamespace(plugin_settings=settings), workers=workers))
-    booted_at = time.time()
+    booted_at = time.monotonic()
     hooks.before_generation([1], ["new node"])
     assert (booted_at > commands["new node"].unedited_at) == is_edited
     assert (str(module) in hooks.explain_failure()) == is_edited
@@ -279,9 +286,118 @@ def test_another_nodes_text_replaces_only_a_file_that_has_changed_during_the_run
     module.write_text("of this node")
     store = SourceStore(str(tmp_path))
     store.directory.mkdir()
-    store.set_times(unedited_at=module.stat().st_ctime + (-1 if is_edited_during_run else 1))
+    store.set_times(unedited_at=time.monotonic() + (-60 if is_edited_during_run else 60))
     store.receive(str(module), b"of another node")
     assert store.keep(str(module)) == (b"of another node" if is_edited_during_run else b"of this node")
+
+
+@pytest.fixture(params=[-300, 300], ids=["behind", "ahead"])
+def file_server(request, monkeypatch):
+    """Let a server whose clock differs from this machine's stamp all files."""
+
+    def skewed(function):
+        def stat(*args, **kwargs):
+            status = function(*args, **kwargs)
+            fields = {name: getattr(status, name) for name in ("st_atime", "st_mtime", "st_mtime_ns")}
+            return os.stat_result(status, {**fields, "st_ctime": status.st_ctime + request.param})
+
+        return stat
+
+    for name in ("stat", "lstat", "fstat"):
+        monkeypatch.setattr(os, name, skewed(getattr(os, name)))
+    file_clocks.clock_offset.cache_clear()
+    yield
+    file_clocks.clock_offset.cache_clear()
+
+
+@pytest.mark.parametrize("is_newer_than_run", [False, True])
+def test_a_file_servers_clock_does_not_decide_what_is_kept(tmp_path, file_server, is_newer_than_run):
+    unread, received = tmp_path / "latest.json", tmp_path / "settings.py"
+    unread.write_text("present")
+    received.write_text("present")
+    store = SourceStore(str(tmp_path))
+    store.create()
+    began_at = time.monotonic() + (-60 if is_newer_than_run else 60)
+    store.set_times(unedited_at=began_at, first_generation_at=began_at)
+    store.receive(str(received), b"first")
+    assert store.keep(str(unread)) == (None if is_newer_than_run else b"present")
+    assert store.keep(str(received)) == (b"first" if is_newer_than_run else b"present")
+
+
+def test_a_file_that_this_node_cannot_have_generated_is_kept(tmp_path, file_server, monkeypatch):
+    def refuse(**_):
+        raise OSError("read-only file system")
+
+    monkeypatch.setattr(file_clocks.tempfile, "TemporaryFile", refuse)
+    (tmp_path / "config.json").write_text("first")
+    store = SourceStore(str(tmp_path))
+    store.create()
+    store.set_times(unedited_at=time.monotonic() + 60, first_generation_at=time.monotonic() + 60)
+    assert store.keep(str(tmp_path / "config.json")) == b"first"
+
+
+@pytest.mark.parametrize("skew", [-1e6, 1e6])
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_a_new_agent_learns_the_runs_age_whatever_the_drivers_clock_says(tmp_path, monkeypatch, skew, is_edited):
+    module = tmp_path / "local_settings.py"
+    module.write_text("of this node")
+    drivers_clock = SimpleNamespace(monotonic=lambda: time.monotonic() + skew)
+    monkeypatch.setattr(driver, "time", drivers_clock)
+    unedited_at = drivers_clock.monotonic() + (-60 if is_edited else 60)
+    settings = ReceiveSources(texts={str(module): b"of the driver"}, unedited_at=unedited_at)
+    requests = []
+    _, agent_hooks = start_agent(tmp_path, settings, emit=requests.append)
+    workers = SimpleNamespace(reply=lambda _node, command: agent_hooks.commands[ReceiveSources](command))
+    config = SimpleNamespace(plugin_settings={"kept_sources": settings})
+    driver.hooks(SimpleNamespace(config=config, workers=workers)).messages[TimesRequested](*requests)
+    assert SourceStore(str(tmp_path)).keep(str(module)) == (b"of the driver" if is_edited else b"of this node")
+
+
+def test_a_new_node_notices_a_link_that_now_leads_to_an_older_release(tmp_path):
+    (tmp_path / "older").mkdir()
+    (tmp_path / "older/net.py").write_text("older")
+    store = SourceStore(str(tmp_path))
+    store.create()
+    began_at = time.monotonic() + 0.05
+    store.set_times(unedited_at=began_at)
+    store.receive(str(tmp_path / "current/net.py"), b"first")
+    while time.monotonic() < began_at + 0.05:  # The kernel stamps files with a coarse clock.
+        retarget(tmp_path / "current", "older")
+    assert store.keep(str(tmp_path / "current/net.py")) == b"first"
+
+
+@pytest.mark.parametrize("layout", ["current", "ConfigMap"])
+def test_a_restart_runs_the_first_release_behind_a_link(project, layout):
+    train = """
+        import inspect, pathlib
+        import app
+        here = pathlib.Path(__file__)
+        print("old script", app.value(), "old" in inspect.getsource(app.value))
+        print(here.with_name("named.yaml").read_text(), here.resolve().with_name("resolved.yaml").read_text())
+    """
+    made = project({"train": train, "app": MODULE})
+    first, second = made.folder.with_name("first"), made.folder.with_name("second")
+    for name in ("named.yaml", "resolved.yaml"):
+        (made.folder / name).write_text("old")
+    shutil.copytree(made.folder, first)
+    shutil.copytree(made.folder, second)
+    for file in second.iterdir():
+        file.write_text(file.read_text().replace("old", "edited"))
+    link = made.folder / "current"
+    retarget(link, first)
+    if layout == "ConfigMap":
+        for file in first.iterdir():
+            retarget(made.folder / file.name, f"current/{file.name}")
+    else:
+        made.config = replace(made.config, command=replace(made.config.command, target="current/train.py"))
+    begin_run(made)
+
+    def deploy():
+        retarget(link, second)
+        shutil.rmtree(first)
+
+    assert made.fork(0, 1)[0] == "old script old module True\nold old\n"
+    assert made.fork(0, 2, deploy)[0] == "old script old module True\nold old\n"
 
 
 def test_the_ranks_go_on_only_after_one_message_has_named_all_edits(tmp_path):
@@ -294,9 +410,9 @@ def test_the_ranks_go_on_only_after_one_message_has_named_all_edits(tmp_path):
     Path(deleted).unlink()
 
     messages = []
-    config = SimpleNamespace(spec=make_spec(), directory=str(tmp_path))
-    settings = ReceiveSources(texts=texts, unedited_at=0.0)
-    hooks = agent.hooks(SimpleNamespace(config=config, emit=messages.append, take_settings=lambda _: settings))
+    settings = ReceiveSources(texts=texts, unedited_at=0.0, sent_at=time.monotonic())
+    config, hooks = start_agent(tmp_path, settings, emit=messages.append)
+    messages.clear()
     requests = RequestServer(None, config, None, heartbeat=None, plugin_handlers=hooks.requests)
 
     def rank():

@@ -10,6 +10,7 @@ time, so they are cheap to use in any process. They cover these independent topi
   `masking.py` removes the values of secret variables from messages.
 - Files. `paths.py` and `run_folders.py` define where a run stores its files on a node. Other users can often write to
   these locations, so the files are opened through `shared_folders.py`. `optional_files.py` reads other files.
+  `file_clocks.py` translates the times of a file server.
 - Starting Ray. `own_ray.py` has the settings of a Ray that raylaunch starts, and `auth_token.py` provides its token.
   `ray_limits.py` fits that Ray into `ulimit`.
 - Forks. `user_forks.py` keeps signal handlers and Ray's objects from harming the processes that a program forks.

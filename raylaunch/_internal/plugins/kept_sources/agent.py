@@ -3,12 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import threading
+import time
 from concurrent.futures import Future
+from pathlib import Path
 
 from raylaunch._internal.core.node.hooks import AgentHooks, AgentServices
-from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources, SourceKept, SourceReleased, SourcesEdited
+from raylaunch._internal.core.protocol.rank_command import Entry
+from raylaunch._internal.plugins.kept_sources.messages import (
+    ReceiveSources,
+    SourceKept,
+    SourceReleased,
+    SourcesEdited,
+    TimesRequested,
+)
 from raylaunch._internal.plugins.kept_sources.store import (
     SOURCE_EDITED,
     SOURCE_KEPT,
@@ -25,7 +33,11 @@ def hooks(agent: AgentServices) -> AgentHooks:
     comparison_lock = asyncio.Lock()
 
     def receive(command: ReceiveSources) -> None:
-        store.set_times(unedited_at=command.unedited_at, first_generation_at=command.first_generation_at)
+        if command.sent_at is not None:
+            shift = time.monotonic() - command.sent_at
+            store.set_times(
+                unedited_at=command.unedited_at + shift, first_generation_at=command.first_generation_at + shift
+            )
         known_paths.update(command.texts)
         for path, text in command.texts.items():
             store.receive(path, text)
@@ -37,7 +49,7 @@ def hooks(agent: AgentServices) -> AgentHooks:
         return True
 
     def forward(path: str) -> bool:
-        if path not in known_paths and (text := store.look_up(path)) is not None:
+        if path not in known_paths and (text := read_file(store.copy_path(path))) is not None:
             known_paths.add(path)
             agent.emit(SourceKept(node=agent.node, path=path, text=text))
         return True
@@ -60,9 +72,10 @@ def hooks(agent: AgentServices) -> AgentHooks:
         comparison.set_result([path for path in paths if store.look_up(path) not in (None, read_file(path))])
 
     if (settings := agent.take_settings("kept_sources")) is not None:
-        with contextlib.suppress(OSError):  # The disk may be full.
-            store.directory.mkdir()
+        program = agent.config.command
+        store.create(script=str(Path(agent.config.cwd, program.target)) if program.entry is Entry.SCRIPT else "")
         receive(settings)
+        agent.emit(TimesRequested(node=agent.node))
     return AgentHooks(
         commands={ReceiveSources: receive},
         requests={SOURCE_KEPT: forward, SOURCE_RELEASED: forward_release, SOURCE_EDITED: notice_edit},

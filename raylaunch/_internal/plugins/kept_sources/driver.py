@@ -15,7 +15,13 @@ from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.messages import UserMessage
 from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.own_code import is_own_code
-from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources, SourceKept, SourceReleased, SourcesEdited
+from raylaunch._internal.plugins.kept_sources.messages import (
+    ReceiveSources,
+    SourceKept,
+    SourceReleased,
+    SourcesEdited,
+    TimesRequested,
+)
 from raylaunch._internal.plugins.kept_sources.store import read_file
 
 #: The maximum number of files that a message names.
@@ -28,7 +34,7 @@ def configure(config: WorkerConfig, options: Options) -> WorkerConfig:
     if options.apply_edits:
         return config
     # The driver's modules are read now, because the run may wait for its nodes before any rank imports them.
-    sources = ReceiveSources(unedited_at=time.time(), texts=_imported_sources() if config.calls_function else {})
+    sources = ReceiveSources(unedited_at=time.monotonic(), texts=_imported_sources() if config.calls_function else {})
     return replace(config, plugin_settings={**config.plugin_settings, "kept_sources": sources})
 
 
@@ -65,7 +71,7 @@ def hooks(driver: Driver) -> RunHooks:
 
     def distribute(_workers: Sequence[int], nodes: list[str]) -> None:
         sources = settings["kept_sources"]
-        now = time.time()
+        now = time.monotonic()
         sources = replace(sources, first_generation_at=min(sources.first_generation_at, now))
         sources = replace(sources, released_paths=tuple(released_paths))
         if _differing_files({path: texts[path] for path in texts.keys() - released_paths}) == set():
@@ -75,7 +81,10 @@ def hooks(driver: Driver) -> RunHooks:
         for node in set(nodes):
             new_texts = {path: texts[path] for path in texts.keys() - paths_by_node[node]}
             paths_by_node[node].update(new_texts)
-            driver.workers.reply(node, replace(sources, texts=new_texts))
+            driver.workers.reply(node, replace(sources, texts=new_texts, sent_at=time.monotonic()))
+
+    def send_times(message: TimesRequested) -> None:
+        driver.workers.reply(message.node, replace(settings["kept_sources"], texts={}, sent_at=time.monotonic()))
 
     def show_edits(message: SourcesEdited) -> None:
         edited_paths.update(message.paths)
@@ -88,7 +97,7 @@ def hooks(driver: Driver) -> RunHooks:
         return f"An edit may have caused this failure: {_describe(paths)}." if paths else ""
 
     return RunHooks(
-        messages={SourceKept: collect, SourceReleased: release, SourcesEdited: show_edits},
+        messages={SourceKept: collect, SourceReleased: release, SourcesEdited: show_edits, TimesRequested: send_times},
         before_generation=distribute,
         explain_failure=explain_failure,
     )

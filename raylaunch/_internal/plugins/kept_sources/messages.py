@@ -9,6 +9,13 @@ from raylaunch._internal.core.protocol.commands import Command
 
 
 @dataclass(frozen=True, kw_only=True)
+class TimesRequested:
+    """The agent of `node` has started, and needs a `ReceiveSources` that has `sent_at`."""
+
+    node: str
+
+
+@dataclass(frozen=True, kw_only=True)
 class SourceKept:
     """A worker on `node` has read one of the program's files."""
 
@@ -36,8 +43,10 @@ class ReceiveSources(Command):
     """Gives an agent the run's copies, by path. A new agent gets this command as the plugin's settings."""
 
     texts: dict[str, bytes]
-    #: See `SourceStore.set_times`.
+    #: See `SourceStore.set_times`. All times are on the driver's monotonic clock.
     unedited_at: float
     first_generation_at: float = math.inf
+    #: Lets the agent translate the times to its own clock. Settings have None, because an agent's start takes a while.
+    sent_at: float | None = None
     #: See `SourceStore.release`.
     released_paths: tuple[str, ...] = ()

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raylaunch._internal.own_code import is_own_code
-from raylaunch._internal.plugins.kept_sources.store import SourceStore, read_file
+from raylaunch._internal.plugins.kept_sources.store import SourceStore, location_of, read_file
 
 SUFFIXES = (".yaml", ".yml", ".json", ".json5", ".jsonc", ".toml", ".ini", ".cfg", ".conf", ".gin")
 #: Larger files, and the files after this number, are probably data. The driver holds all copies in its memory.
@@ -69,24 +69,27 @@ def install(store: SourceStore) -> None:
         if event == "os.remove" and arguments[1] != -1:  # `rmtree` passes names that are relative to a descriptor.
             return
         for file in arguments[: _CHANGING_EVENTS[event]]:
-            path = _resolve(store, file, may_be_directory=event in ("os.rename", "shutil.rmtree"))
-            if path is not None and _unfinished_writes is not None and os.getpid() == _rank_pid:
+            if (path := _absolute_path(store, file, may_be_directory=event != "open")) is None:
+                continue
+            path = os.path.realpath(path) if event == "open" else location_of(path)  # Only `open` follows a link.
+            if _unfinished_writes is not None and os.getpid() == _rank_pid:
                 _unfinished_writes.append(functools.partial(store.release, path))
-            elif path is not None:
+            else:
                 store.release(path)
 
     sys.addaudithook(release_written)
 
 
-def _resolve(store: SourceStore, file: Any, *, may_be_directory: bool = False) -> str | None:
-    """Return the real path of an existing file that the run may keep, or of a directory that may have such files."""
+def _absolute_path(store: SourceStore, file: Any, *, may_be_directory: bool = False) -> str | None:
+    """Return the path of an existing file that the run may keep, or of a directory or a link above such files."""
     with contextlib.suppress(OSError, TypeError, ValueError):  # The program's own call reports a bad argument.
         name = os.fsdecode(file)
-        if (name.endswith(SUFFIXES) and os.path.isfile(name)) or (may_be_directory and os.path.isdir(name)):
+        leads_to_files = may_be_directory and (os.path.isdir(name) or os.path.islink(name))
+        if leads_to_files or (name.endswith(SUFFIXES) and os.path.isfile(name)):
             path = os.path.realpath(name)
             # The hidden folders of the home directory have caches, and credentials that other programs renew.
             is_excluded = path.startswith((store.agent_directory, os.path.realpath(os.path.expanduser("~")) + "/."))
-            return path if is_own_code(path) and not is_excluded else None
+            return str(pathlib.Path(name).absolute()) if is_own_code(path) and not is_excluded else None
     return None
 
 
@@ -105,9 +108,11 @@ class _Open:
 
     def __call__(self, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         is_plain_reading = mode in ("r", "rt", "rb") and "opener" not in kwargs
-        if is_plain_reading and (path := _resolve(self._store, file)) and self._uses_copy(path):
-            # With an opener, the file object keeps the original name, from which libraries resolve includes.
-            kwargs["opener"] = lambda _name, flags: os.open(self._store.copy_path(path), flags)
+        if is_plain_reading and (path := _absolute_path(self._store, file)):
+            named_path = self._store.as_named(path)
+            if self._uses_copy(named_path):
+                # With an opener, the file object keeps the original name, from which libraries resolve includes.
+                kwargs["opener"] = lambda _name, flags: os.open(self._store.copy_path(named_path), flags)
         return self._open(file, mode, *args, **kwargs)
 
     def _uses_copy(self, path: str) -> bool:

@@ -45,8 +45,8 @@ rank_modules.prepare_run_path(script)
 
 #: The store of this process, or None if the run keeps no sources.
 _store: SourceStore | None = None
-#: The files that this process has imported, and for which `linecache` reads the copy.
-_kept_paths: set[str] = set()
+#: The files that this process has imported, and for which `linecache` reads the copy, each with its copy.
+_copy_paths: dict[str, str] = {}
 #: The files for which this process has used a copy that differs from the file.
 edited_paths: set[str] = set()
 
@@ -59,7 +59,7 @@ def install(agent_directory: str) -> None:
         _store = store
         _Finder(store)
         _cover_derived_loaders()
-        _cover_linecache(store)
+        _cover_linecache()
         rank_configs.install(store)
         # A spawned child unpickles its parent's key before it imports anything. Python has no hook for that moment.
         multiprocessing.reduction.register(type(multiprocessing.process.current_process().authkey), _reduce_key)
@@ -68,15 +68,18 @@ def install(agent_directory: str) -> None:
 def kept_text(path: str) -> bytes | None:
     """Return the copy that takes the place of a file in the run of this worker, or None. Nothing new is kept."""
     agent_directory = os.environ.get("RAYLAUNCH_AGENT")
-    return SourceStore(agent_directory).look_up(path) if agent_directory else None
+    store = SourceStore(agent_directory) if agent_directory else None
+    return store.look_up(store.as_named(path)) if store else None
 
 
 def use(path: str) -> bytes | None:
     """Keep a file that is about to run. Return the run's version if the file differs from it, and otherwise None."""
-    text = _store.keep(path) if _store is not None and is_own_code(path) else None
-    if _store is None or text is None:
+    if _store is None or not is_own_code(path):
         return None
-    _kept_paths.add(path)
+    named_path = _store.as_named(path)
+    if (text := _store.keep(named_path)) is None:
+        return None
+    _copy_paths[path] = _store.copy_path(named_path)
     linecache.cache.pop(path, None)
     if text == read_file(path):
         return None
@@ -87,14 +90,13 @@ def use(path: str) -> bytes | None:
     # Before Python 3.13, the default hook reads the files instead of `linecache`. torch later wraps the current hook.
     if sys.excepthook is sys.__excepthook__:
         sys.excepthook = traceback.print_exception
-    _store.report_edit(path)
+    _store.report_edit(named_path)
     return text
 
 
 def _path_of_text(path: str) -> str:
     """Return the file with the text that this process has imported from a path."""
-    is_replaced = path in edited_paths and path in _kept_paths  # A reload has read the edited file.
-    return _store.copy_path(path) if _store is not None and is_replaced else path
+    return _copy_paths.get(path, path) if path in edited_paths else path  # A reload has read the edited file.
 
 
 def prepare_run_path(script: str) -> None:
@@ -114,7 +116,7 @@ class _Finder(SpecObserver):
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         if target is not None:  # With `importlib.reload`, the program asks for the current text.
             file = getattr(target, "__file__", "")
-            _kept_paths.discard(file)
+            _copy_paths.pop(file, None)
             linecache.cache.pop(file, None)
             return None
         entries = [entry for entry in (sys.path if path is None else path) if isinstance(entry, str)]
@@ -175,12 +177,12 @@ def _cover_derived_loaders() -> None:
     SourceFileLoader.__init__ = initialize_and_keep  # type: ignore[method-assign, assignment]
 
 
-def _cover_linecache(store: SourceStore) -> None:
+def _cover_linecache() -> None:
     """Make `linecache` read the copies on demand. Holding the lines of all modules would cost each rank memory."""
     read_lines = linecache.updatecache
 
     def updatecache(filename: str, module_globals: dict[str, Any] | None = None) -> list[str]:
-        if filename in _kept_paths and (lines := read_lines(store.copy_path(filename))):
+        if filename in _copy_paths and (lines := read_lines(_copy_paths[filename])):
             # Without a modification time, `linecache.checkcache` keeps the entry.
             linecache.cache[filename] = (0, None, lines, filename)
             return lines

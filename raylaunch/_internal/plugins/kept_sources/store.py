@@ -3,7 +3,8 @@
 The store has two kinds of copy. An *own* copy is the text that the node's ranks use, and never changes. A *received*
 copy is a text that the driver or another node has read. Machines may deliberately have different files at one path, so
 a received copy is used only if the node's file has changed or vanished since the code was last known to be
-unedited. Each kind of copy has a directory, in which a copy has the absolute path of its file.
+unedited. Each kind of copy has a directory, in which a copy has the absolute path that the program has used. Links
+in that path aren't resolved, because a new target is an edit too.
 
 The store also has the program's small configuration files. A *released* file or directory is one that the program
 writes or polls. It has a marker, and its copies are ignored.
@@ -15,6 +16,7 @@ store, so nothing is kept.
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import io
 import json
@@ -25,7 +27,8 @@ from pathlib import Path
 
 from raylaunch._files import replace_file
 from raylaunch._internal.core.protocol.agent_socket import MESSAGE_TIMEOUT, ask_agent
-from raylaunch._internal.core.system.paths import working_directory
+from raylaunch._internal.core.system.file_clocks import clock_offset, to_monotonic
+from raylaunch._internal.core.system.paths import wait_for_file, working_directory
 
 #: Tells the agent that a worker has kept the file with the given path.
 SOURCE_KEPT = "source_kept"
@@ -52,9 +55,30 @@ class SourceStore:
         self.directory = Path(agent_directory, "sources")
 
     def set_times(self, *, unedited_at: float, first_generation_at: float = math.inf) -> None:
-        """Record the Unix times at which the code was last known to be unedited, and the first generation began."""
+        """Record when the code was last known to be unedited, and the first generation began, by `time.monotonic`."""
         with contextlib.suppress(OSError):
             replace_file(self.directory / "times", json.dumps([unedited_at, first_generation_at]).encode())
+
+    def create(self, *, script: str = "") -> None:
+        """Create the store. `script` is the absolute path by which the user has named the run's script, if any."""
+        with contextlib.suppress(OSError):
+            self.directory.mkdir()
+            replace_file(self.directory / "script", os.fsencode(script))
+
+    def as_named(self, path: str) -> str:
+        """Return the path under which a file is kept.
+
+        Python resolves the links of `current/train.py` for `sys.path`, so `releases/7/net.py` is `current/net.py`.
+        """
+        named_path = path.replace(*self._script_directories, 1)
+        is_same_file = named_path == path or os.path.realpath(named_path) == os.path.realpath(path)
+        return named_path if is_same_file else path
+
+    @functools.cached_property
+    def _script_directories(self) -> tuple[str, str]:
+        """The real directory of the script, and the directory in which the user has named it."""
+        script = os.fsdecode(read_file(f"{self.directory}/script") or b"/")
+        return os.path.dirname(os.path.realpath(script)) + os.sep, os.path.dirname(script) + os.sep
 
     def receive(self, path: str, text: bytes) -> None:
         self._add(path, text, kind="received")
@@ -65,18 +89,17 @@ class SourceStore:
 
     def is_deleted(self, path: str, *, kind: str) -> bool:
         """Return whether a file or a directory has a copy of this kind, and has vanished during the run."""
+        path = self.as_named(path)
         if not os.access(self.copy_path(path, kind=kind), os.F_OK) or os.path.exists(path):
             return False
         return kind == "own" or self._has_changed(path)
 
     def look_up(self, path: str) -> bytes | None:
         """Return the copy that takes the place of a file, or None if the file itself is the first version."""
-        if self._is_released(path):
-            return None
         text = read_file(self.copy_path(path))
         if text is None and (received := read_file(self.copy_path(path, kind="received"))) is not None:
-            return received if self._has_changed(path) else None
-        return text
+            text = received if self._has_changed(path) else None
+        return None if text is None or self._is_released(path) else text
 
     def keep(self, path: str) -> bytes | None:
         """Return the text that the run uses for a file, and keep that text from now on.
@@ -92,7 +115,8 @@ class SourceStore:
         if text is None:
             text = read_file(path)
             _, first_generation_at = self._times()
-            if text is None or _changed_at(path) > first_generation_at:
+            is_writable = clock_offset(os.path.dirname(os.path.realpath(path))) is not None
+            if text is None or (is_writable and _changed_at(path) > first_generation_at):
                 return None
         is_known_to_agent = os.path.exists(self.copy_path(path, kind="received"))
         if self._add(path, text, kind="own") and not is_known_to_agent:
@@ -118,12 +142,15 @@ class SourceStore:
     def _is_released(self, path: str) -> bool:
         if path.endswith(".py"):
             return False
-        return any(os.path.exists(self._marker(str(each))) for each in (path, *Path(path).parents))
+        # The program may have written the file by another path, or replaced a link that leads to it.
+        paths = [*_with_parents(path), *_with_parents(os.path.realpath(path))]
+        return any(os.path.exists(self._marker(each)) for each in {*paths, *map(location_of, paths)})
 
     def _marker(self, path: str) -> Path:
         return self.directory / f"released-{hashlib.sha256(os.fsencode(path)).hexdigest()}"
 
     def _has_changed(self, path: str) -> bool:
+        wait_for_file(self.directory / "times", timeout=MESSAGE_TIMEOUT)  # A new agent has to ask the driver.
         unedited_at, _ = self._times()
         return _changed_at(path) > unedited_at
 
@@ -146,10 +173,25 @@ class SourceStore:
         return False
 
 
+def location_of(path: str) -> str:
+    """Return the real path of a directory's entry. If the entry itself is a link, it isn't followed."""
+    return os.path.join(os.path.realpath(Path(path).parent), Path(path).name)
+
+
+def _with_parents(path: str) -> list[str]:
+    return [path, *map(str, Path(path).parents)]
+
+
 def _changed_at(path: str) -> float:
-    """Return when a file last changed. For a missing file, return when the nearest directory above it last changed."""
-    while path:
-        with contextlib.suppress(OSError):
-            return os.stat(path).st_ctime  # Unlike the modification time, this time also notices `mv` and `rsync -a`.
-        path = path.rpartition(os.sep)[0]
+    """Return when a file or a link in its path last changed, by `time.monotonic`.
+
+    The nearest directory above a missing file stands for that file. Unlike the modification time, the change time also
+    notices `mv` and `rsync -a`.
+    """
+    paths = _with_parents(path)
+    nearest = os.path.realpath(next(filter(os.path.exists, paths), path))
+    directories = {link: os.path.dirname(link) for link in filter(os.path.islink, paths)}
+    directories[nearest] = nearest if os.path.isdir(nearest) else os.path.dirname(nearest)
+    with contextlib.suppress(OSError):
+        return max(to_monotonic(os.lstat(each).st_ctime, directory=directories[each]) for each in directories)
     return math.inf
