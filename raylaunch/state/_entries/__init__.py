@@ -22,7 +22,8 @@ The entries are the program's own objects, such as the model and the optimizer. 
     hyperparameters.py  decides between the saved hyperparameters and the program's
     lambdas.py          finds a `LambdaLR` whose function contradicts its saved rate
     gradients.py        sees whether an update uses the gradients of an earlier step
-    omissions.py        refuses optimizers and schedulers that are in no entry
+    omissions.py        finds and refuses the objects that are in no entry, such as an optimizer
+    unsaved.py          judges the averages, scalers and plain loaders among them
     stages.py           checks the stages of a pipeline
     generators.py       saves and seeds the global random generators
 """
