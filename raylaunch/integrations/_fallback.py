@@ -5,7 +5,7 @@ Each framework's own _fallback.py writes and finds the checkpoints, and calls a 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import Any, NamedTuple
 
 from raylaunch._client import Client, CostMeter, wait_until
@@ -53,6 +53,20 @@ def check_fallback_model(
         warn_once(f"{problem}. The requested checkpoint continues with the new settings", topic="settings")
     mark_as_used(model)
     return {_MODEL_KEY: pack(saved_rows | rows)}
+
+
+def refuse_outside_parameters(model: Any, optimizers: Iterable[Any], *, ignored: Collection[str]) -> None:
+    """Refuse a trained parameter that the model's checkpoint omits. Don't pass an optimizer of shards or copies."""
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    trained = {parameter for group in groups for parameter in group["params"] if parameter.requires_grad}
+    if outside := trained - set(model.parameters()):
+        refuse_mistake(
+            "optimizer",
+            f"the optimizer trains a parameter of shape {min(list(parameter.shape) for parameter in outside)} that"
+            " isn't part of the model, so a resume would return it to its initial value. Make it, or its module, an"
+            " attribute of the model. This is harmless if the program saves and restores that parameter itself",
+            ignored=ignored,
+        )
 
 
 class _Problem(NamedTuple):

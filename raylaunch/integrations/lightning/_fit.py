@@ -33,7 +33,12 @@ from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations import _calls
 from raylaunch.integrations._attributes import missing_attributes
 from raylaunch.integrations._common import refuse_mistake, warn_once
-from raylaunch.integrations._fallback import SETTINGS_KEY, check_fallback_model, check_fallback_settings
+from raylaunch.integrations._fallback import (
+    SETTINGS_KEY,
+    check_fallback_model,
+    check_fallback_settings,
+    refuse_outside_parameters,
+)
 from raylaunch.integrations._pretrained import pretrained_keys
 from raylaunch.integrations._starting_point import (
     announce_abandoned_copy,
@@ -270,12 +275,13 @@ class FitHandler:
         self._fallback.check_program(policy=policy)
 
     def _check_fallback_model(self, saved: dict[str, Any]) -> None:
+        module = self._trainer.lightning_module
+        ignored = self._state_options["ignore_warnings"]
+        # Other strategies give the optimizers shards or copies. A late refusal would end a run that has progress.
+        if _support.has_plain_strategy(self._trainer) and self._trainer.global_step <= FIRST_STEPS:
+            refuse_outside_parameters(module, self._trainer.optimizers, ignored=ignored)
         self.fallback_settings |= check_fallback_model(
-            self._trainer.lightning_module,
-            self._model_rows or {},
-            saved=saved,
-            requested=self._user_ckpt_path,
-            ignored=self._state_options["ignore_warnings"],
+            module, self._model_rows or {}, saved=saved, requested=self._user_ckpt_path, ignored=ignored
         )
 
     def _prepare_user_checkpoint(self, checkpoint: dict[str, Any]) -> None:

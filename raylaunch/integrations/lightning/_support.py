@@ -70,16 +70,21 @@ def find_callbacks(trainer: Any, *class_names: str) -> list[Any]:
     return [callback for callback in trainer.callbacks if is_instance_by_name(callback, *class_names)]
 
 
+def has_plain_strategy(trainer: Any) -> bool:
+    """Return whether the strategy trains the module's own parameters, so that State can save them."""
+    strategy = trainer.strategy
+    is_known = is_instance_by_name(strategy, "SingleDeviceStrategy", "DDPStrategy", "ModelParallelStrategy")
+    return is_known and not is_instance_by_name(strategy, "DeepSpeedStrategy", "XLAStrategy", "SingleDeviceXLAStrategy")
+
+
 def trainer_fallback_reason(trainer: Any) -> str | None:
     """Return the reason why State doesn't support this Trainer, or None if it does. The loader is checked later."""
     missing = missing_attributes(trainer, *UNDOCUMENTED_NAMES)
     if missing:
         return f"this release of Lightning has no Trainer.{missing[0]}"
 
-    strategy = trainer.strategy
-    is_known = is_instance_by_name(strategy, "SingleDeviceStrategy", "DDPStrategy", "ModelParallelStrategy")
-    if not is_known or is_instance_by_name(strategy, "DeepSpeedStrategy", "XLAStrategy", "SingleDeviceXLAStrategy"):
-        return f"State can't save the model of {type(strategy).__name__}"
+    if not has_plain_strategy(trainer):
+        return f"State can't save the model of {type(trainer.strategy).__name__}"
 
     for callback in trainer.callbacks:
         if is_instance_by_name(callback, "StochasticWeightAveraging", "ModelPruning"):

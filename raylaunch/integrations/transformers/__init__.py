@@ -10,6 +10,7 @@ Read the modules in this order:
 - _snapshots.py defines the callback that creates the State and saves between steps.
 - _contents.py defines the data that is saved in addition to the model, the optimizer and the scheduler.
 - _data.py keeps the samples of each step the same at any world size.
+- _loss_scale.py keeps the scale of the gradient the same at any world size.
 - _checkpoints.py finds and reads Trainer's own checkpoints.
 - _fallback.py resumes from Trainer's checkpoints if State doesn't support the program.
 - _old_releases.py adapts the Trainer of releases from Transformers 4.57 on.

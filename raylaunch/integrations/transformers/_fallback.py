@@ -26,7 +26,13 @@ from raylaunch.integrations._attributes import missing_attributes, override_attr
 from raylaunch.integrations._calls import begin_fallback, cleanup_directories, inherit_directories
 from raylaunch.integrations._common import warn_once
 from raylaunch.integrations._counts import Counts
-from raylaunch.integrations._fallback import SETTINGS_KEY, FallbackSaver, check_fallback_model, check_fallback_settings
+from raylaunch.integrations._fallback import (
+    SETTINGS_KEY,
+    FallbackSaver,
+    check_fallback_model,
+    check_fallback_settings,
+    refuse_outside_parameters,
+)
 from raylaunch.integrations._starting_point import (
     announce_abandoned_copy,
     check_same_data,
@@ -63,12 +69,14 @@ from raylaunch.integrations.transformers._contents import (
     schedule_settings,
 )
 from raylaunch.integrations.transformers._data import StepLayout, adapted_accumulation, continued_layout
+from raylaunch.integrations.transformers._loss_scale import keep_loss_scale
 from raylaunch.integrations.transformers._support import (
     SAVING_ATTRIBUTES,
     SUMMARY_KEYS,
     UNMODIFIED_FLAG,
     has_model_parallelism,
     may_read_exported_model,
+    replaces_parameters,
     skip_training_if_finished,
 )
 from raylaunch.state._experiment.data import describe_data
@@ -140,7 +148,9 @@ def train_with_checkpoints(
     saved_steps = 0 if checkpoint is None or is_named else min(checkpoint.step, checkpoint.max_steps)
     seeds = list(dict.fromkeys([*saved_seeds, (args.seed, args.data_seed)]))
 
-    def check_limit(max_steps: int) -> None:
+    def check_program(max_steps: int) -> None:
+        if not replaces_parameters(trainer):
+            refuse_outside_parameters(trainer.model, [trainer.optimizer], ignored=ignored)
         refuse_lowered_limit(max_steps, count=saved_steps, unit="steps", path=args.output_dir, ignored=ignored)
         if is_stopped or saved_steps >= max_steps:
             refuse_other_seeds(saved_seeds, args, policy=policy)
@@ -154,7 +164,7 @@ def train_with_checkpoints(
         settings=settings,
         is_resumed=is_from_raylaunch,
         branch={"name": branch.name, "data_digest": {size_key: table}, "seeds": seeds},
-        check_limit=check_limit,
+        check_program=check_program,
         write_branch=functools.partial(branch.write, directory, new_start=checkpoint if is_abandoning else None),
     )
     missing = missing_attributes(trainer, *SAVING_ATTRIBUTES)
@@ -174,6 +184,7 @@ def train_with_checkpoints(
             trainer.add_callback(saver)
             stack.callback(trainer.remove_callback, saver)
         stack.enter_context(override_attributes(args, gradient_accumulation_steps=accumulation, **counts["values"]))
+        stack.enter_context(keep_loss_scale(trainer, initial_layout))
         if is_from_raylaunch:
             stack.enter_context(override_attributes(args, eval_on_start=False))
         if checkpoint is not None:
@@ -338,12 +349,12 @@ class _FallbackCallback(TrainerCallback):  # type: ignore[misc]
         settings: dict[str, Any],
         is_resumed: bool,
         branch: dict[str, Any],
-        check_limit: Callable[[int], None],
+        check_program: Callable[[int], None],
         write_branch: Callable[[], None],
     ) -> None:
         self._trainer = trainer
         self._branch = branch
-        self._check_limit = check_limit
+        self._check_program = check_program
         self._write_branch = write_branch
         self._layout = layout
         self._counts = counts
@@ -352,7 +363,7 @@ class _FallbackCallback(TrainerCallback):  # type: ignore[misc]
 
     def on_train_begin(self, _args: Any, state: Any, _control: Any, **_: Any) -> None:
         """Record the layout and the settings, and restore the callbacks' states, such as early stopping's counter."""
-        self._check_limit(state.max_steps)
+        self._check_program(state.max_steps)
         record_layout(state, self._layout, counts=self._counts)
         state.stateful_callbacks[SETTINGS_KEY] = self._settings
         state.stateful_callbacks[BRANCH_KEY] = self._branch

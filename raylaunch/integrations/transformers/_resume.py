@@ -44,6 +44,7 @@ from raylaunch.integrations.transformers._contents import (
     refuse_moving_reference,
 )
 from raylaunch.integrations.transformers._data import StepLayout, adapted_accumulation, continued_layout
+from raylaunch.integrations.transformers._loss_scale import keep_loss_scale
 from raylaunch.integrations.transformers._snapshots import StateCallback
 from raylaunch.integrations.transformers._support import skip_training_if_finished
 from raylaunch.state._driven import DrivenState
@@ -88,6 +89,7 @@ def train_with_state(
 
     with contextlib.ExitStack() as stack:
         stack.enter_context(override_attributes(args, gradient_accumulation_steps=accumulation, **counts["values"]))
+        stack.enter_context(keep_loss_scale(trainer, initial_layout))
         checkpoint_path = None
         if start.progress is not None:
             checkpoint_path = stack.enter_context(_stub_checkpoint(trainer, start.progress))

@@ -97,6 +97,13 @@ def has_model_parallelism(config: Any) -> bool:
     return config is not None and config.non_data_parallel_size > 1
 
 
+def replaces_parameters(trainer: Any) -> bool:
+    """Return whether the optimizer may hold shards or copies instead of the model's parameters."""
+    flags = ("is_deepspeed_enabled", "is_fsdp_enabled", "is_fsdp_xla_enabled")
+    config = getattr(trainer.accelerator, "parallelism_config", None)
+    return any(getattr(trainer, flag, False) for flag in flags) or has_model_parallelism(config)
+
+
 def running_sum_names(trainer: Any) -> list[str]:
     """Return the names of the attributes in which a Trainer adds up values for its log."""
     is_from_trl = any(cls.__module__.startswith("trl.") for cls in type(trainer).__mro__)
@@ -158,6 +165,11 @@ def has_own_loader(trainer: Any) -> bool:
     """Return whether the program's own code takes part in creating the training loader."""
     names = ("get_train_dataloader", "_get_train_sampler")
     return any(_is_overridden(trainer, name) or name in vars(trainer) for name in names)
+
+
+def divides_steps_itself(trainer: Any) -> bool:
+    """Return whether a subclass may load a whole step at once and divide it, as TRL's trainers that generate do."""
+    return has_own_loader(trainer) and _is_overridden(trainer, "_prepare_inputs")
 
 
 def _is_overridden(trainer: Any, name: str) -> bool:

@@ -1,0 +1,77 @@
+"""After a resize, a `Trainer` has the gradients of its first size, however it computes its loss."""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import multiprocessing.forkserver
+import multiprocessing.resource_tracker
+
+import pytest
+
+from tests.helpers import forked_ranks
+
+pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]
+
+MEANS = ["Mean", "DeclaredMean", "DividedMean", "Auxiliary", "OwnStep", "OwnDividedStep", "mean_function"]
+SUMS = ["Counted", "CountedWithoutSize", "CountedByAccelerator", "CountedInHelper", "DeclaredCounted"]
+PROGRAMS = [
+    *[(kind, {}) for kind in [*MEANS, *SUMS, "counted_function", "Trainer", "SFT", "DPO"]],
+    ("Trainer", {"has_auxiliary_loss": True}),
+    *[(kind, {"falls_back": True}) for kind in ["Mean", "Auxiliary"]],
+    *[(kind, {"has_loss_kwargs": False}) for kind in ["Mean", "OwnStep", "mean_function"]],
+    *[(kind, {"average_tokens_across_devices": False}) for kind in ["Auxiliary", "CountedWithoutSize"]],
+]
+
+
+@pytest.fixture(scope="module")
+def forks_with_transformers():
+    multiprocessing.forkserver._forkserver._stop()
+    with pytest.MonkeyPatch.context() as patch:
+        modules = ["tests.frameworks.programs.own_losses", "deepspeed"]
+        patch.setattr(forked_ranks, "PRELOAD", [*forked_ranks.PRELOAD, *modules])
+        patch.setenv("OMP_NUM_THREADS", "1")
+        yield
+    multiprocessing.forkserver._forkserver._stop()
+    multiprocessing.resource_tracker._resource_tracker._stop()
+
+
+@pytest.fixture
+def cluster(forks_with_transformers, tmp_path):
+    cluster = forked_ranks.Cluster(tmp_path)
+    yield cluster
+    cluster.lose("".join(cluster.nodes))
+
+
+def program(*args, **kwargs):
+    gc.freeze()  # Trainer collects garbage, which would copy all pages of the fork.
+    return importlib.import_module("tests.frameworks.programs.own_losses").run(*args, **kwargs)
+
+
+def new_run(cluster, ranks: str, folder: str, kind: str, **arguments):
+    cluster.lose("".join(cluster.nodes))
+    cluster.generation = 0
+    for file in cluster.folder.glob("store-*"):
+        file.unlink()
+    results = cluster.run(ranks, program, cluster.folder / folder, kind, **arguments)
+    for result in results:
+        if isinstance(result, Exception):
+            raise result
+    return results[0]
+
+
+@pytest.mark.parametrize(("first", "second"), [("aa", "a"), ("a", "aa")], ids=["shrink", "growth"])
+@pytest.mark.parametrize(("kind", "arguments"), PROGRAMS, ids=str)
+def test_another_size_has_the_losses_gradients_and_weights_of_the_first(cluster, kind, arguments, first, second):
+    expected = new_run(cluster, first, "plain", kind, plain=True, **arguments)
+    cluster.elastic = first == "a"  # A run that can grow must not be refused. The other could shrink to 3 ranks.
+    new_run(cluster, first, "resized", kind, leave_at=1, **arguments)
+    assert new_run(cluster, second, "resized", kind, **arguments) == pytest.approx(expected, rel=1e-4, abs=1e-6)
+
+
+@pytest.mark.parametrize("kind", ["Auxiliary", "CountedWithoutSize", "mean_function"])
+def test_larger_batches_on_fewer_ranks_keep_the_gradient(cluster, kind):
+    expected = new_run(cluster, "aa", "plain", kind, plain=True)
+    new_run(cluster, "aa", "resized", kind, leave_at=1)
+    result = new_run(cluster, "a", "resized", kind, per_device_train_batch_size=4)
+    assert result == pytest.approx(expected, rel=1e-4, abs=1e-6)
