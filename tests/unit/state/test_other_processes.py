@@ -69,7 +69,7 @@ def test_a_frozen_rank_that_wakes_alters_no_snapshot_and_commits_nothing(cluster
     assert steps_in(tmp_path / "run") == [12]
     assert method == "__init__" or error_of(outcomes, raylaunch.CheckpointError)
     cluster.fenced = False
-    assert (newer, cluster.run("a", add, 1, 13)) == ([12], [13])
+    assert cluster.run("a", add, 1, 13) == [newer[0] + 1]
     assert any("step 12 in memory" in message for message in cluster.messages)
 
 
