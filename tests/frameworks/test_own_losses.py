@@ -9,6 +9,7 @@ import multiprocessing.resource_tracker
 
 import pytest
 
+import raylaunch
 from tests.helpers import forked_ranks
 
 pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]
@@ -64,9 +65,24 @@ def new_run(cluster, ranks: str, folder: str, kind: str, **arguments):
 @pytest.mark.parametrize(("kind", "arguments"), PROGRAMS, ids=str)
 def test_another_size_has_the_losses_gradients_and_weights_of_the_first(cluster, kind, arguments, first, second):
     expected = new_run(cluster, first, "plain", kind, plain=True, **arguments)
-    cluster.elastic = first == "a"  # A run that can grow must not be refused. The other could shrink to 3 ranks.
+    # A run that can grow must not be refused. The other could shrink to 3 ranks.
+    cluster.elastic = first == "a" and "average_tokens_across_devices" not in arguments
     new_run(cluster, first, "resized", kind, leave_at=1, **arguments)
     assert new_run(cluster, second, "resized", kind, **arguments) == pytest.approx(expected, rel=1e-4, abs=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("kind", "arguments", "cause"),
+    [("OwnBatches", {}, "_prepare_inputs"), ("Trainer", {"average_tokens_across_devices": False}, "each token")],
+)
+def test_a_gradient_that_no_factor_keeps_needs_a_fixed_size(cluster, kind, arguments, cause):
+    cluster.elastic = True
+    with pytest.raises(raylaunch.StateError, match=f"{cause}.*a fixed size"):
+        new_run(cluster, "a", "run", kind, **arguments)
+    cluster.elastic = False
+    assert new_run(cluster, "a", "run", kind, **arguments) == pytest.approx(
+        new_run(cluster, "a", "plain", kind, plain=True, **arguments)
+    )
 
 
 @pytest.mark.parametrize("kind", ["Auxiliary", "CountedWithoutSize", "mean_function"])

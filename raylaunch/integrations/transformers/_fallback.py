@@ -184,7 +184,7 @@ def train_with_checkpoints(
             trainer.add_callback(saver)
             stack.callback(trainer.remove_callback, saver)
         stack.enter_context(override_attributes(args, gradient_accumulation_steps=accumulation, **counts["values"]))
-        stack.enter_context(keep_loss_scale(trainer, initial_layout))
+        stack.enter_context(keep_loss_scale(trainer, initial_layout, ignored=ignored))
         if is_from_raylaunch:
             stack.enter_context(override_attributes(args, eval_on_start=False))
         if checkpoint is not None:

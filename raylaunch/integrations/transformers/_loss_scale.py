@@ -10,15 +10,27 @@ from __future__ import annotations
 import contextlib
 import inspect
 import re
+from collections.abc import Collection
 from typing import Any
 
+from raylaunch._client import can_resize
 from raylaunch.integrations._attributes import override_attributes
+from raylaunch.integrations._common import refuse_mistake
 from raylaunch.integrations.transformers._data import StepLayout
 from raylaunch.integrations.transformers._support import divides_steps_itself
 
 
-def keep_loss_scale(trainer: Any, initial: StepLayout) -> contextlib.AbstractContextManager[None]:
-    """Return a context in which steps have the gradient of the `initial` layout. Adapt the accumulation first."""
+def keep_loss_scale(
+    trainer: Any, initial: StepLayout, *, ignored: Collection[str]
+) -> contextlib.AbstractContextManager[None]:
+    """Return a context in which steps have the gradient of the `initial` layout. Adapt the accumulation first.
+
+    Raises:
+        StateError: The run's size can change, and no factor would give that gradient.
+    """
+    if can_resize() and (obstacle := _find_obstacle(trainer)):
+        refuse_mistake("resize", f"the size of this run can change, but {obstacle}", ignored=ignored)
+
     args = trainer.args
     if initial == StepLayout.from_arguments(args) or divides_steps_itself(trainer):
         return contextlib.nullcontext()
@@ -48,6 +60,23 @@ def keep_loss_scale(trainer: Any, initial: StepLayout) -> contextlib.AbstractCon
         return loss * factor
 
     return override_attributes(trainer, training_step=training_step)
+
+
+def _find_obstacle(trainer: Any) -> str | None:
+    """Return why another size would change the gradient in spite of the factor, with a remedy."""
+    # The losses of TRL's trainers that generate are divided by the current accumulation (TRL 1.20).
+    if divides_steps_itself(trainer) and not trainer._prepare_inputs.__module__.startswith("trl."):  # noqa: SLF001
+        return (
+            f"{type(trainer).__name__} has its own loader and _prepare_inputs, so the scale of its compute_loss at"
+            " another accumulation is unknown. Give the run a fixed size"
+        )
+    counts_tokens = trainer.model_accepts_loss_kwargs or trainer.compute_loss_func is not None
+    if counts_tokens and not trainer.args.average_tokens_across_devices:
+        return (
+            "with average_tokens_across_devices=False, the weight of each token depends on the size. Remove that"
+            " argument, or give the run a fixed size"
+        )
+    return None
 
 
 def _reads_real_world_size(trainer: Any) -> bool:

@@ -89,7 +89,7 @@ def train_with_state(
 
     with contextlib.ExitStack() as stack:
         stack.enter_context(override_attributes(args, gradient_accumulation_steps=accumulation, **counts["values"]))
-        stack.enter_context(keep_loss_scale(trainer, initial_layout))
+        stack.enter_context(keep_loss_scale(trainer, initial_layout, ignored=state_options["ignore_warnings"]))
         checkpoint_path = None
         if start.progress is not None:
             checkpoint_path = stack.enter_context(_stub_checkpoint(trainer, start.progress))

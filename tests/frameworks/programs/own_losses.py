@@ -86,6 +86,14 @@ class OwnDividedStep(Trainer):
         return loss.detach()
 
 
+class OwnBatches(Mean):
+    def get_train_dataloader(self) -> Any:
+        return super().get_train_dataloader()
+
+    def _prepare_inputs(self, inputs: Any) -> Any:
+        return super()._prepare_inputs(inputs)
+
+
 LOSS_FUNCTIONS = {
     "mean_function": lambda outputs, labels, **_: token_loss(outputs, labels),
     "counted_function": lambda outputs, labels, num_items_in_batch: (
