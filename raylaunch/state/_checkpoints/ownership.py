@@ -65,7 +65,7 @@ class CheckpointDirectory(NamedTuple):
 
 @dataclass(frozen=True)
 class Survey:
-    """What one listing of a path has shown."""
+    """The result of one listing of a path."""
 
     #: The directories, oldest first.
     directories: list[CheckpointDirectory]
@@ -113,18 +113,19 @@ class Survey:
         """Return the runs that `run` sets aside after a checkpoint."""
         if sequel == "leaves" or run in self.set_aside_runs:
             return set()
-        others = {directory.run for directory in self.directories if directory.is_committed}
+        rivals = {directory.run for directory in self.directories if directory.is_committed}
         # A run that trains on may be killed at any moment, so a mere claim may be that of its successor.
         if sequel == "completes":
-            others |= self.claimants
-        return {other for other in others - self.set_aside_runs if other > run}
+            rivals |= self.claimants
+        return {rival for rival in rivals - self.set_aside_runs if rival > run}
 
     def notes_to_keep(self, run: str, *, ended_runs: Collection[str]) -> set[Note]:
         """Return the notes that still matter after a checkpoint of `run`."""
-        earlier_runs = [other.run for other in self.usable_by(run) if other.is_committed and other.run < run]
+        writers = [directory.run for directory in self.usable_by(run) if directory.is_committed]
+        earlier_runs = [writer for writer in writers if writer < run]
         # The writer of the newest earlier checkpoint has succeeded all runs before it.
         first_run = earlier_runs[-1] if earlier_runs else ""
-        claims = [Note(other, "claim") for other in self.claimants if other not in ended_runs]
+        claims = [Note(claimant, "claim") for claimant in self.claimants if claimant not in ended_runs]
         verdicts = [note for note in self.notes if note.kind == "verdict"]
         notes = sorted(note for note in claims + verdicts if note.run >= first_run)
         return set(notes[-KEPT_NOTES:])

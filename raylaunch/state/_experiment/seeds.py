@@ -47,7 +47,7 @@ class Seed(NamedTuple):
 
 @dataclass
 class _Stages:
-    """What this process knows about its earlier trainings. All paths are results of `absolute_path`."""
+    """The earlier trainings of this process. All paths are results of `absolute_path`."""
 
     #: The paths of the trainings that it has begun or skipped, in order.
     paths: list[str] = field(default_factory=list)
