@@ -97,9 +97,9 @@ _DEBUGGER_ADVICE = (
 )
 _SEED_ADVICE = (
     "the driver has seeded torch, but train_fn hasn't, and the ranks don't inherit the seed. Each rank draws other"
-    " random numbers, so random_split would give each rank another split. Call torch.manual_seed in train_fn: with the"
-    " same seed for equal numbers, or with the seed plus the rank for different numbers. If the ranks need no seed, set"
-    ' os.environ["RAYLAUNCH_ALLOW"] = "seed" before the run'
+    " random numbers, such as other initial weights, or another result of an unseeded random_split. Call"
+    " torch.manual_seed in train_fn: with the same seed for equal numbers, or with the seed plus the rank for different"
+    ' numbers. If the ranks need no seed, set os.environ["RAYLAUNCH_ALLOW"] = "seed" before the run'
 )
 
 

@@ -130,8 +130,8 @@ class LoaderComparison:
         if any(self._peers.gather(overlaps and is_divided)):
             self._messages.refuse_mistake(
                 "data",
-                "the ranks have different Subsets, so one rank would train on the held-out samples of another. Seed the"
-                " split inside the rank, as in random_split(data, sizes, torch.Generator().manual_seed(0))",
+                "the ranks have different Subsets, so one rank would train on the held-out samples of another. Call"
+                " torch.manual_seed(0) inside the rank's function or script, before the split",
                 harmless_if="each rank has its own data on purpose",
             )
             self._messages.raise_refusal()

@@ -42,7 +42,7 @@ def test_kills_in_steps_evaluations_and_the_export_change_no_bit(cluster, loop):
         cluster.run("ab", loop, dies_at(number), overhead="every_step")
     cluster.run("ab", loop, lambda state: die() if state is None else None, overhead="every_step")
     assert cluster.run("ab", loop, lambda _: None, overhead="every_step") == expected
-    assert "already complete" in cluster.messages[-1]
+    assert "the restart skips a loop that is already complete" in cluster.messages[-1]
 
 
 def announce_a_planned_change():
