@@ -254,7 +254,8 @@ def saved_objects_of(entries: list[dict[str, Any]]) -> dict[int, Any]:
         value = pending.pop()
         if type(value) not in _tree.SCALAR_TYPES and id(value) not in values:
             values[id(value)] = value
-            pending += _saved_children(value)
+            with contextlib.suppress(ReferenceError):  # An attribute may be the weak proxy of a dead object.
+                pending += _saved_children(value)
     return {key: value for key, value in values.items() if issubclass(type(value), _SAVED_TYPES)}
 
 
