@@ -8,8 +8,15 @@ from typing import Any
 
 import pytest
 
+from raylaunch.state._experiment import data
 from tests.frameworks.launchers import NO_RANK, AsFunction, AsScript
+from tests.helpers.forked_ranks import SAMPLE_SECONDS
 from tests.helpers.harness import nothing_is_left
+
+
+@pytest.fixture(autouse=True)
+def _patient_with_samples(monkeypatch):
+    monkeypatch.setattr(data, "SAMPLE_SECONDS", SAMPLE_SECONDS)
 
 
 @pytest.fixture

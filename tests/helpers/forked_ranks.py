@@ -42,6 +42,10 @@ from raylaunch._internal.core.rank.current import step_loop
 from raylaunch._internal.core.system.env import rank_env
 from raylaunch._internal.failures.errors import RaylaunchError
 from raylaunch._internal.plugins.snapshots.agent import SnapshotHolder
+from raylaunch.state._experiment import data
+
+#: State's own limit would leave the samples uncompared on a busy machine, and a test would then miss its refusal.
+SAMPLE_SECONDS = 30.0
 
 PRELOAD = [
     "torch._dynamo",
@@ -202,6 +206,7 @@ def _rank(env: dict[str, str], store: Path, call: bytes) -> None:
 
     os.environ.update(env, GLOO_SOCKET_IFNAME="lo")
     torch.set_num_threads(1)
+    data.SAMPLE_SECONDS = SAMPLE_SECONDS
     dist.init_process_group("gloo", f"file://{store}", rank=int(env["RANK"]), world_size=int(env["WORLD_SIZE"]))
     function, args, kwargs = cloudpickle.loads(call)
     seeds.seed_rank()

@@ -91,6 +91,8 @@ class OmissionCheck:
         self._histories: list[tuple[weakref.ref[Any], list[Any]]] = []
         self._step = 0
         self._left_gradient: LeftGradient | None = None
+        # A loop may close during the interpreter's shutdown, when this module's variables are already gone.
+        self._leave_open_checks = _open_checks.discard
         _open_checks.add(self)
 
     def begin(self) -> None:
@@ -104,7 +106,7 @@ class OmissionCheck:
             self._left_gradient = LeftGradient(trained[0])
 
     def close(self) -> None:
-        _open_checks.discard(self)
+        self._leave_open_checks(self)
         if self._left_gradient is not None:
             self._left_gradient.close()
 

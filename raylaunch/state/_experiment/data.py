@@ -59,8 +59,9 @@ _SAMPLER_ATTRIBUTES: dict[type, tuple[str, ...]] = {
 _used_datasets: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
 
-def describe_data(dataset: Any, *, seconds: float = SAMPLE_SECONDS, may_be_restored: bool = False) -> Table:
+def describe_data(dataset: Any, *, seconds: float | None = None, may_be_restored: bool = False) -> Table:
     """Return the rows of a data set, with the samples that load within `seconds`. Call this once for a training."""
+    seconds = SAMPLE_SECONDS if seconds is None else seconds
     deadline = Deadline(seconds)
     try:
         table: Table = {LENGTH: len(dataset), SPLIT: dataset_digest(dataset)}

@@ -7,7 +7,13 @@ import sys
 
 import pytest
 
-from tests.helpers.forked_ranks import PRELOAD, Cluster
+from raylaunch.state._experiment import data
+from tests.helpers.forked_ranks import PRELOAD, SAMPLE_SECONDS, Cluster
+
+
+@pytest.fixture(autouse=True)
+def _patient_with_samples(monkeypatch):
+    monkeypatch.setattr(data, "SAMPLE_SECONDS", SAMPLE_SECONDS)
 
 
 @pytest.fixture(scope="session")
