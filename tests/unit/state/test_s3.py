@@ -41,7 +41,10 @@ def test_new_runs_continue_at_any_size_and_ignore_a_half_written_checkpoint(clus
     (outcome,) = outcomes = cluster.run("a", train_at, bucket, 10, keep=1, agents=False)
     assert first_step(outcomes) == 2
     assert outcome.loaded.items() <= saved.items()
-    assert bucket.steps() == bucket.steps("") == [2, 10]
+    assert bucket.steps() == [2, 10]
+    # The killed job might still have been writing, so only a further job deletes its directory.
+    cluster.run("a", train_at, bucket, 11, keep=1, agents=False)
+    assert bucket.steps() == bucket.steps("") == [2, 10, 11]
 
 
 @pytest.mark.nightly
