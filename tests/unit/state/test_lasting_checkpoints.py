@@ -67,7 +67,7 @@ def test_a_quota_on_any_rank_costs_superseded_checkpoints_instead_of_the_result(
     def program():
         def enforce_quota():
             if dist.get_rank() == 1 and len(list(path.glob("*/.committed"))) >= 4:
-                raise OSError(errno.EDQUOT, "Der zugewiesene Plattenplatz ist erschöpft")
+                raise OSError(errno.EDQUOT, "Plattenplatz erschöpft")
 
         before_each_write(pytest.MonkeyPatch(), enforce_quota)
         with new_state(path, save_interval_seconds=0) as state:

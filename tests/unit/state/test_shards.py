@@ -77,11 +77,19 @@ def test_an_epoch_has_no_more_steps_than_the_guide_says(world_size, drop_last):
             assert len(batches[0]["id"]) * world_size < batch_size + world_size
 
 
-def test_a_new_run_refuses_another_global_batch_size():
-    saved = new_source(ListShard(range(30)), global_batch_size=10).position
-    with pytest.raises(StateError, match="global_batch_size is 15, but was 10"):
-        new_source(ListShard(range(30)), global_batch_size=15).restore(saved)
-    new_source(ListShard(range(30)), global_batch_size=15, ignored=["data"]).restore(saved)
+def test_a_new_run_refuses_another_global_batch_size(tmp_path, monkeypatch):
+    monkeypatch.setattr("raylaunch.state._state.ResumableShard", lambda shard, **_: shard)
+    monkeypatch.setattr("raylaunch.state._state.check_shard_arguments", lambda *_, **__: None)
+
+    def batch_sizes(size, *, epochs, **options):
+        with raylaunch.State({}, path=tmp_path, **options) as state:
+            loader = state.loader(ListShard(range(30)), size, id_column="id")
+            return [len(batch["id"]) for _ in state.epochs(epochs) for batch in loader]
+
+    assert batch_sizes(10, epochs=1) == [10, 10, 10]
+    with pytest.raises(StateError, match="global_batch_size is 15 in the program, but was 10"):
+        batch_sizes(15, epochs=2)
+    assert batch_sizes(15, epochs=2, ignore_warnings=["data"]) == [15, 15]
 
 
 def test_a_resume_after_the_last_batch_adds_no_step_for_the_dropped_rows():
