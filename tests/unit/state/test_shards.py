@@ -84,7 +84,7 @@ def test_a_new_run_refuses_another_global_batch_size(tmp_path, monkeypatch):
     def batch_sizes(size, *, epochs, **options):
         with raylaunch.State({}, path=tmp_path, **options) as state:
             loader = state.loader(ListShard(range(30)), size, id_column="id")
-            return [len(batch["id"]) for _ in state.epochs(epochs) for batch in loader]
+            return [len(batch["id"]) for _ in state.epochs(epochs) for _, batch in loader]
 
     assert batch_sizes(10, epochs=1) == [10, 10, 10]
     with pytest.raises(StateError, match="global_batch_size is 15 in the program, but was 10"):
