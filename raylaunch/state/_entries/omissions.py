@@ -219,8 +219,9 @@ class OmissionCheck:
             " repeating some samples and missing others. Take the batches from state.loader(dataset,"
             " global_batch_size).endless(), or pass a StatefulDataLoader in per_rank"
             if name == "plain_loader"
-            else f"the program's {type(value).__name__} is in no entry, and would begin again after a resume. Add it"
-            f' before the loop, as in state["{name}"] = {name}, and choose another path if this one has checkpoints',
+            else f"the {name} of class {type(value).__name__} is in no entry, and would begin again after a resume."
+            f' Add it before the loop, as in state["{name}"] = {name}, and choose another path if this one has'
+            " checkpoints",
             harmless_if=_HARMLESS_IF[name],
         )
 
