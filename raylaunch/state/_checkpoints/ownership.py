@@ -137,7 +137,7 @@ class Survey:
         earlier = [directory for directory in self.usable_by(run) if directory.run < run and predecessors]
         committed = [directory for directory in earlier if directory.is_committed]
         newest_by_run = {directory.run: directory for directory in committed if directory.run in predecessors}
-        unfinished = [other for other in earlier if not other.is_committed and other.run in predecessors]
+        unfinished = [folder for folder in earlier if not folder.is_committed and folder.run in predecessors]
         unfinished.sort(key=lambda directory: directory.run)
         needed = [*committed[-1:], *newest_by_run.values(), *unfinished[-KEPT_UNFINISHED:]]
         return {directory.name for directory in needed}
