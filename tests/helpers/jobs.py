@@ -148,13 +148,27 @@ class JobCluster:
             node.terminate()
             with contextlib.suppress(subprocess.TimeoutExpired):
                 node.wait(10)
-        for pid in processes_with(self._mark):
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+        eventually(lambda: not self._kill_remaining_processes(), "the cluster is gone", 20)
         for node in self._nodes:
             node.wait(10)
-        eventually(lambda: not processes_with(self._mark), "the cluster is gone", 20)
         shutil.rmtree(self.folder)
+
+    def _kill_remaining_processes(self) -> set[int]:
+        """Kill the processes that have the cluster's mark or the session of a `ray start`, and return their pids.
+
+        The mark isn't enough: the modules of Ray 2.60's dashboard overwrite their environment with their titles. They
+        outlive the dashboard for a moment, and one of them writes into the cluster's folder.
+        """
+        sessions = {node.pid for node in self._nodes}
+        pids = set(processes_with(self._mark))
+        for process in psutil.process_iter():
+            with contextlib.suppress(ProcessLookupError, psutil.NoSuchProcess):
+                if os.getsid(process.pid) in sessions and process.status() != psutil.STATUS_ZOMBIE:
+                    pids.add(process.pid)
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        return pids
 
 
 class Job:
