@@ -10,6 +10,7 @@ import dataclasses
 import itertools
 import os
 import random
+import re
 import sys
 from unittest import mock
 
@@ -20,6 +21,7 @@ from torch import nn
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Subset, random_split
 
 import raylaunch
+from tests.helpers.documentation import readme_files
 from tests.helpers.recipes import (
     Training,
     assert_resumes_exactly,
@@ -39,9 +41,19 @@ pytestmark = IGNORE_LOOP_WARNINGS
 # -- the guide's code blocks -----------------------------------------------------------------------------------------
 
 
-def test_the_first_program(cluster, tmp_path):
+def test_the_first_program_is_the_readmes():
+    """tests/integration/test_readme.py runs that program."""
+    assert recipe("Resume a training loop with State") == readme_files()["train.py"]
+
+
+@pytest.mark.parametrize("heading", ["Train in epochs", "Split a step into micro-batches"])
+def test_the_script_with_each_loop(cluster, tmp_path, heading):
+    script = recipe("Train in epochs")
+    with_block = re.compile(r"^with .*\n(?: .*\n)+", re.MULTILINE)
+    script = script.replace(with_block.search(script)[0], with_block.search(recipe(heading))[0])
+
     def program(training):
-        return values_of(run_recipe(recipe("Resume a training loop with State"), training)["model"].state_dict())
+        return values_of(run_recipe(script, training)["model"].state_dict())
 
     def on_ranks():
         os.chdir(tmp_path)
