@@ -4,7 +4,7 @@
 unchanged. Other values are represented by four kinds of nodes:
 
 - A `Leaf` represents a tensor.
-- A `SavedContainer` represents a container or a dataclass.
+- A `SavedContainer` represents a container, a dataclass or another plain object.
 - A `SavedObject` represents an object that has a `state_dict`.
 - A `SavedValue` represents a set, a numpy array or a random generator.
 
@@ -25,6 +25,7 @@ import enum
 import fractions
 import functools
 import io
+import itertools
 import pathlib
 import pickle
 import sys
@@ -76,8 +77,21 @@ def is_immutable(value: Any) -> bool:
     return isinstance(value, _IMMUTABLE_TYPES) or is_numpy_scalar
 
 
+def are_scalars(items: Iterable[object]) -> bool:
+    """Return whether all items have one of the `SCALAR_TYPES`. This runs no Python code for each item."""
+    return SCALAR_TYPES.issuperset(map(type, items))
+
+
+def without_scalars(items: dict[Any, Any] | list[Any], attributes: Mapping[str, Any]) -> Iterator[tuple[Any, Any]]:
+    """Yield the name and the value of each item and each attribute that isn't a scalar."""
+    pairs: Iterable[tuple[Any, Any]] = items.items() if isinstance(items, dict) else enumerate(items)
+    if are_scalars(items.values() if isinstance(items, dict) else items):
+        pairs = ()
+    return (pair for pair in itertools.chain(pairs, attributes.items()) if type(pair[1]) not in SCALAR_TYPES)
+
+
 def is_container(value: Any) -> bool:
-    """Return whether a value is saved as a `SavedContainer`."""
+    """Return whether a value is saved as a `SavedContainer` even inside a state dict, unlike a plain object."""
     if isinstance(value, (dict, list, tuple, collections.deque, collections.UserDict, collections.UserList)):
         return not isinstance(value, torch.Size)
     return dataclasses.is_dataclass(value) and not isinstance(value, type)
@@ -202,7 +216,9 @@ def _is_plain_sequence(node: SavedContainer) -> bool:
     """Return whether a container is a sequence without tensors or dicts, which DCP stores as a single value."""
     if isinstance(node.items, dict) or node.attributes:
         return False
-    nested = [item for item in node.items if isinstance(item, (Leaf, SavedObject, SavedContainer))]
+    nested = [
+        item for _, item in without_scalars(node.items, {}) if isinstance(item, (Leaf, SavedObject, SavedContainer))
+    ]
     return all(isinstance(item, SavedContainer) and _is_plain_sequence(item) for item in nested)
 
 
@@ -211,7 +227,7 @@ def _to_plain_value(node: Any) -> Any:
     if isinstance(node, SavedValue):
         return node.copy
     if isinstance(node, SavedContainer):
-        items = [_to_plain_value(item) for item in node.items]
+        items = list(node.items if are_scalars(node.items) else map(_to_plain_value, node.items))
         return tuple(items) if issubclass(node.cls, tuple) else items
     return node
 

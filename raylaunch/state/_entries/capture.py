@@ -28,6 +28,7 @@ from typing import Any, NoReturn
 import torch
 from torch import nn
 from torch.optim import Optimizer
+from torch.utils.data import DataLoader
 
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state import _tree
@@ -63,6 +64,8 @@ class InitialInventory:
         #: The keys of the stateful objects that aren't part of another object's state dict.
         self.required_object_keys = frozenset[str]()
         self.definitions = traversal.definitions
+        #: The names of each container's attributes, by the container's key.
+        self.attribute_names: dict[str | None, frozenset[str]] = {}
         self._keys: dict[tuple[int, type], str] = {}
 
         # Python may reuse the id of a freed object, and the weak references detect that. Without them, a new tensor
@@ -78,6 +81,7 @@ class InitialInventory:
         for identity, key in first_keys.items():
             if _tree.belongs_to(key, names):
                 self._keys[identity] = key
+                self.attribute_names[key] = frozenset(_tree.attributes_of(traversal.mutable[key]))
                 with contextlib.suppress(TypeError):
                     self._references[key] = weakref.ref(traversal.mutable[key])
 
@@ -213,13 +217,10 @@ class EntryTraversal:
         """Visit only the modules in a value, searching nested containers for them."""
         if isinstance(value, nn.Module):
             self._visit(key, value, VisitScope())
-        elif _tree.is_container(value) and not objects.is_stateful(value) and id(value) not in seen_ids:
+        elif objects.is_saved_by_parts(value) and id(value) not in seen_ids:
             seen_ids.add(id(value))
-            items = _tree.items_of(value)
-            pairs = items.items() if isinstance(items, dict) else enumerate(items)
-            for name, child in (*pairs, *_tree.attributes_of(value).items()):
-                if type(child) not in _tree.SCALAR_TYPES:
-                    self._visit_modules(f"{key}.{name}", child, seen_ids)
+            for name, child in _tree.without_scalars(_tree.items_of(value), _tree.attributes_of(value)):
+                self._visit_modules(f"{key}.{name}", child, seen_ids)
 
     def _visit(self, key: str, value: Any, scope: VisitScope) -> Any:
         """Return the tree node for a value. An object that occurs several times has a single node."""
@@ -247,7 +248,7 @@ class EntryTraversal:
             return self._visit_container(key, value, scope)
         if objects.is_stateful(value):
             return self._visit_stateful(key, value, scope)
-        if _tree.is_container(value):
+        if _tree.is_container(value) or (not scope.in_state_dict and objects.is_plain(value)):
             return self._visit_container(key, value, scope)
         if scope.in_state_dict:
             if self._inventory is None and _tree.is_immutable(value):
@@ -276,11 +277,12 @@ class EntryTraversal:
                 if type(name) not in _tree.SCALAR_TYPES:
                     self._check_immutable(f"a key of {key}", name, advice="Use names or numbers as keys")
             items = {name: self._visit(f"{key}.{name}", item, scope) for name, item in items.items()}
-        elif not set(map(type, items)) <= _tree.SCALAR_TYPES:
+        elif not _tree.are_scalars(items):
             items = [self._visit(f"{key}.{index}", item, scope) for index, item in enumerate(items)]
 
         attributes = _tree.attributes_of(container)
         attributes = {name: self._visit(f"{key}.{name}", item, scope) for name, item in attributes.items()}
+        initial_names = self._inventory.attribute_names.get(origin) if self._inventory else None
 
         option: Any = None
         if isinstance(container, collections.deque):
@@ -295,6 +297,7 @@ class EntryTraversal:
             option=option,
             origin=origin,
             is_own_namespace=_tree.is_own_namespace(container),
+            deleted_attributes=initial_names.difference(attributes) if initial_names else frozenset(),
         )
 
     # -- objects with a state dict -----------------------------------------------------------------------------------
@@ -627,5 +630,12 @@ def is_random_generator(value: Any) -> bool:
 
 
 def _raise_unsupported_type(key: str, value: Any, advice: str | None) -> NoReturn:
-    advice = advice or "Give its class the methods state_dict and load_state_dict, or use a dataclass or a dict"
+    if objects.is_instance(value, "ray", "ObjectRef"):
+        advice = "A reference ends with its run. Keep it outside the entries, or save the result of ray.get() instead"
+    elif isinstance(value, DataLoader):
+        advice = "Replace it with state.loader, whose position State saves without an entry"
+    advice = advice or (
+        "Keep it outside the entries. Or give your own class, or the class that holds this object, the methods"
+        " state_dict and load_state_dict"
+    )
     raise StateError(f"{key} is a {type(value).__name__}, which State can't restore in place. {advice}")

@@ -8,8 +8,10 @@ names, so that a checkpoint can be loaded with different wrappers. Optimizers ne
 
 from __future__ import annotations
 
+import io
 import itertools
 import sys
+import types
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TypeGuard
 
@@ -22,7 +24,7 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._format import Leaf, SavedContainer, SavedObject
 from raylaunch.state._tensors import PLAIN_TYPES, is_sharded
-from raylaunch.state._tree import UNNAMED_PARAMETER, attributes_of
+from raylaunch.state._tree import UNNAMED_PARAMETER, attributes_of, is_container, is_immutable
 
 if TYPE_CHECKING:
     from torch.distributed.optim import ZeroRedundancyOptimizer
@@ -42,6 +44,22 @@ def is_stateful(value: Any) -> bool:
     except KeyError:  # A configuration may look up its attributes in a dict.
         return False
     return has_methods and not isinstance(value, type)
+
+
+def is_plain(value: object) -> bool:
+    """Return whether an object keeps all of its state in its attributes, as a meter or a `SimpleNamespace` does."""
+    cls: Any = type(value)
+    base: Any = types.SimpleNamespace if issubclass(cls, types.SimpleNamespace) else object
+    has_attributes = cls.__dictoffset__ != 0 or hasattr(cls, "__slots__")
+    # A class that customizes its creation or its pickling may have state in C, or in another process.
+    is_ordinary = cls.__new__ is base.__new__ and cls.__reduce__ is base.__reduce__ and not hasattr(cls, "__setstate__")
+    has_hidden_position = issubclass(cls, DataLoader | io.IOBase) or cls.__module__.startswith("raylaunch.")
+    return has_attributes and is_ordinary and not (has_hidden_position or is_immutable(value) or is_stateful(value))
+
+
+def is_saved_by_parts(value: object) -> bool:
+    """Return whether a value outside of any state dict is saved through its items and its attributes."""
+    return not is_stateful(value) if is_container(value) else is_plain(value)
 
 
 def is_instance(value: Any, module: str, *class_names: str) -> bool:

@@ -252,19 +252,20 @@ def saved_ids_of(entries: list[dict[str, Any]]) -> set[int]:
 def saved_objects_of(entries: list[dict[str, Any]]) -> dict[int, Any]:
     """Return the objects of the `_SAVED_TYPES` in the entries and in the attributes of wrappers, by their ids."""
     values = {}
-    pending: list[Any] = list(entries)
+    pending: list[tuple[Any, bool]] = [(group, False) for group in entries]
     while pending:
-        value = pending.pop()
+        value, is_in_stateful_object = pending.pop()
         if type(value) not in _tree.SCALAR_TYPES and id(value) not in values:
             values[id(value)] = value
             with contextlib.suppress(ReferenceError):  # An attribute may be the weak proxy of a dead object.
-                pending += _saved_children(value)
+                is_stateful = objects.is_stateful(value)
+                # A stateful object's attributes may lead to anything, so plain objects count only outside of it.
+                if is_stateful or _tree.is_container(value) or (not is_in_stateful_object and objects.is_plain(value)):
+                    pending += [(child, is_in_stateful_object or is_stateful) for child in _saved_children(value)]
     return {key: value for key, value in values.items() if issubclass(type(value), _SAVED_TYPES)}
 
 
 def _saved_children(value: Any) -> list[Any]:
-    if not (_tree.is_container(value) or objects.is_stateful(value)):
-        return []
     attributes = list(_tree.attributes_of(value).values())
     state_dict = getattr(type(value), "state_dict", None)
     if state_dict is nn.Module.state_dict:
@@ -278,5 +279,4 @@ def _saved_children(value: Any) -> list[Any]:
             variables = inspect.getclosurevars(state_dict)
             named = (*variables.nonlocals.values(), *variables.globals.values())
             attributes += [item for item in named if issubclass(type(item), _SAVED_TYPES)]
-    items = _tree.items_of(value)
-    return [*attributes, *(items.values() if isinstance(items, dict) else items)]
+    return [*attributes, *(item for _, item in _tree.without_scalars(_tree.items_of(value), {}))]

@@ -86,7 +86,7 @@ def find_places(entries: Mapping[str, Any]) -> dict[str, Place]:
     places = {}
     for name, entry in entries.items():
         for place in _search(Place(name, name, entry)):
-            if _is_mutable(place.value):
+            if _is_mutable(place.value) or (objects.is_plain(place.value) and not place.is_in_stateful_object()):
                 # An attribute may keep a tensor whose memory torch refuses to show, such as one from inside of `vmap`.
                 with contextlib.suppress(RuntimeError):
                     place.identity = identity(place.value)

@@ -445,7 +445,7 @@ def contains_itself():
 @pytest.mark.parametrize(
     "make",
     [
-        lambda: types.SimpleNamespace(bad=0),
+        lambda: types.SimpleNamespace(bad=threading.Lock()),
         threading.Lock,
         lambda: np.array([[], [1]], dtype=object),
         lambda: {nn.Parameter(torch.ones(1)): 0},
@@ -469,7 +469,7 @@ def local_class():
     return Local()
 
 
-@pytest.mark.parametrize("make", [lambda: nn.Linear(1, 1), types.SimpleNamespace, local_class])
+@pytest.mark.parametrize("make", [lambda: nn.Linear(1, 1), threading.Lock, local_class])
 def test_a_late_value_that_a_new_process_cannot_restore_is_refused_before_it_is_saved(tmp_path, make):
     late = []
     with pytest.raises(StateError, match=r"late\.0"):
