@@ -41,7 +41,7 @@ from raylaunch.state._entries.loaders import move_global_loaders
 from raylaunch.state._entries.objects import is_stateful
 from raylaunch.state._experiment.loaders import LoaderComparison
 from raylaunch.state._experiment.table import Table
-from raylaunch.state._format import DataOrder
+from raylaunch.state._format import DataOrder, Position
 from raylaunch.state._loader import Loader
 from raylaunch.state._loop.iteration import TrainingLoop
 from raylaunch.state._loop.status import EpochSection, LoopPhase
@@ -87,9 +87,10 @@ class State:
     Args:
         entries: The objects to save, by name. They are restored in place. An entry may be an object with `state_dict`
             and `load_state_dict`, a tensor, a numpy array, a random generator, an immutable value, or a dict, list,
-            tuple, deque or dataclass of these. Each tensor that is being trained must either be a DTensor or be
-            equal on all ranks. Use `state[name]` to read, set or add an entry, such as a number. The global random
-            generators of Python, numpy, torch and CUDA are always saved.
+            tuple or deque of these. A dataclass or another plain object, such as a meter, is saved through its
+            attributes. Each tensor that is being trained must either be a DTensor or be equal on all ranks. Use
+            `state[name]` to read, set or add an entry, such as a number. The global random generators of Python, numpy,
+            torch and CUDA are always saved.
         path: Where to write checkpoints: a directory that all nodes share, or an fsspec URL. Checkpoints are unpickled,
             so use only a path that you trust. If None, the state is lost when the run ends.
             The path must be the same after a restart, or the State raises `StateError`.
@@ -110,6 +111,8 @@ class State:
             snapshots only when the State must save, as before a planned change.
         first_step: The step at which `steps` starts, for a program that has loaded a checkpoint in its own format.
             Snapshots and checkpoints of earlier steps are ignored. A `loader` still starts at the first sample.
+        first_epoch: The epoch at which `epochs` starts, for such a program. Snapshots and checkpoints of earlier epochs
+            are ignored. Unless you also pass `first_step`, the loop counts the skipped epochs' steps as finished.
         hyperparameter_policy: What happens if a new run finds a saved training with other values of an optimizer or
             a scheduler, or with another global batch. "error" raises `StateError`, and also refuses to skip a complete
             training that had another seed. In a restart, or in a job that Slurm has requeued, other rates only cause a
@@ -158,6 +161,7 @@ class State:
         keep: int = 3,
         overhead: float | Literal["every_step", "no_regular_snapshots"] = 0.03,
         first_step: int = 0,
+        first_epoch: int = 0,
         hyperparameter_policy: Literal["error", "saved", "program"] = "error",
         check_replicas: bool = True,
         pipeline_stage: int | None = None,
@@ -178,7 +182,9 @@ class State:
         if pipeline_stage is not None:
             pipeline_stage = integer("pipeline_stage", pipeline_stage, minimum=0)
         keep = integer("keep", keep, minimum=1)
-        first_step = integer("first_step", first_step, minimum=0)
+        start = Position(
+            step=integer("first_step", first_step, minimum=0), epoch=integer("first_epoch", first_epoch, minimum=0)
+        )
 
         context = get_context()
         peers = _create_peer_group(context, call="State()")
@@ -243,12 +249,12 @@ class State:
         # The entries in `per_rank` can't be restored at another world size. An elastic run, which allows several world
         # sizes, resets these entries instead of failing.
         may_reset_per_rank = bool(per_rank) and can_resize()
-        saved = saver.restore(first_step=first_step, may_reset_per_rank=may_reset_per_rank, is_restart=is_restart())
+        saved = saver.restore(start=start, may_reset_per_rank=may_reset_per_rank, is_restart=is_restart())
 
         self._comparison = LoaderComparison(saved, contents=self._contents, peers=peers, messages=messages)
         self._loop = TrainingLoop(
             saved,
-            first_step=first_step,
+            start=start,
             contents=self._contents,
             saver=saver,
             peers=peers,
@@ -707,8 +713,8 @@ class State:
 
         Raises:
             PlannedExit: The rank must exit for a planned change or a stop. The state has been saved.
-            StateError: `total` isn't a non-negative integer, or the State is closed or already has a loop. Or an entry
-                can't be saved, or the saved training run used `epochs`.
+            StateError: `total` isn't a non-negative integer, or the State is closed, already has a loop or has a
+                `first_epoch`. Or an entry can't be saved, or the saved training run used `epochs`.
             NotFiniteError: A trained tensor contains NaN or infinity.
             CheckpointError: The final checkpoint can't be written.
         """
@@ -737,9 +743,9 @@ class State:
 
         Raises:
             PlannedExit: The rank must exit for a planned change or a stop. The state has been saved.
-            StateError: `total` isn't a non-negative integer; the State is closed, already has a loop, has no loader or
-                starts at a `first_step`; or the first epoch didn't use the loader. Or an entry can't be saved, or the
-                saved training run used `steps`.
+            StateError: `total` isn't a non-negative integer; the State is closed, already has a loop, has no loader, or
+                has a `first_step` without a `first_epoch`; or the first epoch didn't use the loader. Or an entry can't
+                be saved, or the saved training run used `steps`.
             NotFiniteError: A trained tensor contains NaN or infinity.
             CheckpointError: The final checkpoint can't be written.
         """
@@ -779,6 +785,11 @@ class State:
             StateError: Another rank hasn't called this method, the State is closed, an entry can't be saved, or `keep`
                 or `wait` isn't a bool. Or the State has no path, which causes only a warning after the first steps.
         """
+        if isinstance(timeout, str | os.PathLike):
+            raise StateError(
+                f"save({timeout!r}): State names its checkpoints itself. Pass their directory as State(path=...), and"
+                " call save() without a name. To export the model to a file, use torch.save on rank 0"
+            )
         if keep not in (True, False) or wait not in (True, False):
             raise StateError(f"save(keep={keep!r}, wait={wait!r}): pass True or False. For a number, use State(keep=)")
         self._loop.ending.save(peer_timeout(timeout), kind="permanent" if keep else "requested", wait=bool(wait))

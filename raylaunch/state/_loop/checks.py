@@ -99,7 +99,8 @@ class StepChecks:
 
     def begin_prologue(self) -> None:
         self._contents.classes.rebuilt.clear()
-        if self._messages.is_first_start and self._status.position.epoch == 0 and not self._contents.set_up_may_adapt:
+        is_first_epoch = self._status.position.step == self._status.first_step
+        if self._messages.is_first_start and is_first_epoch and not self._contents.set_up_may_adapt:
             self._outline = Outline(self._contents.traverse_afresh())
 
     def end_prologue(self) -> None:

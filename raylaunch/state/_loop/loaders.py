@@ -57,6 +57,8 @@ class Loaders:
             )
         with announce_long_wait("call state.loader()", rank=self._peers.rank):
             source.restore(saved_position)
+            if saved_position is None and not self.sources and self._status.position.epoch:  # From `first_epoch`.
+                source.move_to_epoch(self._status.position.epoch)
             if len(set(self._peers.gather(source.batches_per_step))) > 1:
                 raise StateError("the ranks' loaders differ. Pass the same micro_batch_size on all ranks")
         self.sources.append(source)

@@ -1,4 +1,4 @@
-"""Records where the loop of a State is. This record is the only data that the parts of the loop share."""
+"""Records where the loop of a State is. All parts of the loop read and update this record."""
 
 from __future__ import annotations
 
@@ -39,6 +39,8 @@ class LoopStatus:
     def __init__(self, position: Position) -> None:
         self.position = position
         self.resumed_step = position.step
+        #: The step at which a new training begins, or 0 after a resume.
+        self.first_step = position.step if position.loop == NO_LOOP else 0
         self.phase = LoopPhase.SETTING_UP
         self.epoch_section = EpochSection.EPILOGUE
         #: The kind of loop that this process has started. In contrast, `position.loop` may come from the saved state.
