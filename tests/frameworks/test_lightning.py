@@ -475,6 +475,7 @@ def test_the_state_of_a_data_module_is_restored(trainings, tmp_path):
     assert train() == 6
 
 
+@pytest.mark.matrix
 def test_only_the_pretrained_weights_of_a_trained_peft_model_are_left_out(trainings, tmp_path):
     import peft
     import torch

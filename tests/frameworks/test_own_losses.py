@@ -17,7 +17,8 @@ pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]
 MEANS = ["Mean", "DeclaredMean", "DividedMean", "Auxiliary", "OwnStep", "OwnDividedStep", "mean_function"]
 SUMS = ["Counted", "CountedWithoutSize", "CountedByAccelerator", "CountedInHelper", "DeclaredCounted"]
 PROGRAMS = [
-    *[(kind, {}) for kind in [*MEANS, *SUMS, "counted_function", "Trainer", "SFT", "DPO"]],
+    *[(kind, {}) for kind in [*MEANS, *SUMS, "counted_function", "DPO"]],
+    *[pytest.param(kind, {}, marks=pytest.mark.matrix) for kind in ["Trainer", "SFT"]],
     ("Trainer", {"has_auxiliary_loss": True}),
     *[(kind, {"falls_back": True}) for kind in ["Mean", "Auxiliary"]],
     *[(kind, {"has_loss_kwargs": False}) for kind in ["Mean", "OwnStep", "mean_function"]],

@@ -256,7 +256,7 @@ def test_ignore_data_skip_applies_to_the_users_checkpoint_but_not_to_restarts(cl
         ),
         pytest.param({"torch_compile": True, "torch_compile_backend": "eager"}, id="compile"),
         pytest.param({"restore_callback_states_from_checkpoint": True, "resume": True, **BY_STEPS}, id="own-resume"),
-        pytest.param({"kind": "sft"}, id="sft-lora"),
+        pytest.param({"kind": "sft"}, id="sft-lora", marks=matrix),
     ],
 )
 def test_options_resume_exactly(cluster, arguments):
@@ -662,7 +662,7 @@ def saved_steps(directory: Path) -> list[int]:
 @pytest.mark.parametrize(
     "arguments",
     [
-        pytest.param(zero(2), id="zero2"),
+        pytest.param(zero(2), id="zero2", marks=matrix),
         pytest.param(zero(3), id="zero3"),
         pytest.param({"fsdp": True, "fsdp_config": {"cpu_offload": True}}, id="fsdp2-offload"),
         pytest.param({**zero(3), "kind": "sft"}, id="zero3-sft-lora"),
