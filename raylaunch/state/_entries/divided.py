@@ -5,6 +5,7 @@ its history, the other ranks have no such tensor, zeros, or an outdated copy.
 
 `contents.py` looks for such optimizers at each save. Each rank then saves its own state. Only the optimizer knows which
 rank would need which part at another world size, so `contents.py` refuses to load the state at another size.
+An optimizer that presents its parts as DTensors isn't divided in this sense (see docs/how-to/divided-optimizers.md).
 """
 
 from __future__ import annotations
