@@ -38,7 +38,7 @@ class CheckpointReader:
     def read_value(self, key: str) -> Any:
         """Return a saved value that isn't a tensor."""
         data = self._read_bytes(*self._locate(MetadataIndex(key)))
-        return torch.load(io.BytesIO(data), weights_only=False)
+        return torch.load(io.BytesIO(data), weights_only=False, mmap=False)
 
     def fill(self, targets: Mapping[str, torch.Tensor]) -> None:
         """Fill tensors by their keys. A target's dtype, strides and sharding may differ from the saved ones."""

@@ -30,6 +30,8 @@ SAVES_BEFORE_TEMPLATE = 4
 #: The fixed part of a zip entry's local header. It ends with the lengths of the name and of the padding.
 _LOCAL_HEADER = struct.Struct("<26xHH")
 _CRC = struct.Struct("<I")
+#: The entry of a record that contains the tensor's values.
+_VALUES = "data/0"
 
 
 class RecordWriter:
@@ -65,7 +67,7 @@ class _Template:
     def __init__(self, example: torch.Tensor) -> None:
         file = io.BytesIO()
         torch.save(example, file)
-        offset, entry = _find_values(file)
+        offset, entry = _find_entry(file, _VALUES)
         self._header = file.getvalue()[:offset]
         self._trailer = bytearray(file.getvalue()[offset + entry.file_size :])
         # The CRC-32 follows the signature of the data descriptor, and is 30 bytes before the name in the directory.
@@ -124,11 +126,14 @@ class RecordReader:
         record: Any = _Window(stream, span)
         with torch.serialization.skip_data():
             tensor = _load(record)
-        offset, entry = _find_values(record)
-        with zipfile.ZipFile(record) as archive:
-            byte_order = archive.read(entry.filename.replace("data/0", "byteorder")).decode()
+        offset, entry = _find_entry(record, _VALUES)
+        # `ZipFile.read` would need the archive's CRC-32, which `set_crc32_options(False)` omits. A checkpoint's stream
+        # has verified every byte by its own checksums.
+        byte_order_offset, byte_order_entry = _find_entry(record, "byteorder")
+        record.seek(byte_order_offset)
+        byte_order = record.read(byte_order_entry.compress_size)
         has_only_values = entry.compress_size == entry.file_size == tensor.nbytes
-        is_direct = has_only_values and byte_order == sys.byteorder and _is_dense(tensor)
+        is_direct = has_only_values and byte_order == sys.byteorder.encode() and _is_dense(tensor)
         record.seek(0)
         examples.append(_Example(header=record.read(offset), tensor=tensor.to("meta") if is_direct else None))
         return examples[-1]
@@ -151,7 +156,8 @@ class _Window(io.RawIOBase):
 
 
 def _load(record: Any) -> torch.Tensor:
-    return cast("torch.Tensor", torch.load(record, map_location="cpu", weights_only=True))
+    # A program may have made `mmap` the default, which needs a path.
+    return cast("torch.Tensor", torch.load(record, map_location="cpu", weights_only=True, mmap=False))
 
 
 def _layout(tensor: torch.Tensor) -> tuple[Hashable, ...]:
@@ -173,10 +179,10 @@ def _borrow(tensor: torch.Tensor) -> torch.Tensor:
     return torch.frombuffer(memory_of(tensor), dtype=tensor.dtype).as_strided(tensor.shape, tensor.stride())
 
 
-def _find_values(record: Any) -> tuple[int, zipfile.ZipInfo]:
-    """Return the offset of a record's values, and their entry in the archive."""
+def _find_entry(record: Any, name: str) -> tuple[int, zipfile.ZipInfo]:
+    """Return the offset of an entry's contents in a record, and the entry's description."""
     with zipfile.ZipFile(record) as archive:
-        (entry,) = (entry for entry in archive.infolist() if entry.filename.endswith("/data/0"))
+        (entry,) = (entry for entry in archive.infolist() if entry.filename.endswith(f"/{name}"))
     record.seek(entry.header_offset)
     name_length, padding = _LOCAL_HEADER.unpack(record.read(_LOCAL_HEADER.size))
     return entry.header_offset + _LOCAL_HEADER.size + name_length + padding, entry

@@ -5,6 +5,7 @@ import zipfile
 
 import pytest
 import torch
+from torch.utils.serialization import config
 
 from raylaunch.state._checkpoints import records
 
@@ -70,8 +71,8 @@ def test_torch_loads_each_written_record(tensors):
 
 
 def test_a_template_that_fails_its_trial_is_not_used(tensors, monkeypatch):
-    find_values = records._find_values
-    monkeypatch.setattr(records, "_find_values", lambda file: (find_values(file)[0] - 1, find_values(file)[1]))
+    find = records._find_entry
+    monkeypatch.setattr(records, "_find_entry", lambda *args: (find(*args)[0] - 1, find(*args)[1]))
     require_torch_to_load(tensors)
 
 
@@ -82,6 +83,17 @@ def test_each_record_is_read_whatever_the_layout_of_its_target(tensors):
         plain = torch.empty(tensor.shape, dtype=tensor.dtype)
         for out in (None, torch.empty_like(tensor), plain, plain.conj(), torch.empty(tensor.shape, dtype=torch.int32)):
             assert is_same(reader.read(stream, span, out=out), tensor)
+
+
+@pytest.mark.parametrize(
+    "setting", [{"save.compute_crc32": False}, {"save.storage_alignment": 4096}, {"load.mmap": True}], ids=str
+)
+def test_records_are_read_whatever_the_programs_settings_for_torchs_files(tensors, setting):
+    with config.patch(setting):
+        stream, spans = written(tensors)
+        reader = records.RecordReader()
+        for tensor, span in zip(tensors, spans, strict=True):
+            assert is_same(reader.read(stream, span, out=None), tensor)
 
 
 def test_torch_handles_only_a_few_of_many_equal_layouts(monkeypatch):

@@ -18,6 +18,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+import torch.utils.serialization
 from fsspec.implementations.local import LocalFileSystem
 from fsspec.implementations.memory import MemoryFileSystem
 from fsspec.utils import infer_storage_options
@@ -428,6 +429,7 @@ def server():
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("protocol", ["", "file://", "server://user:secret@host"])
+@pytest.mark.matrix
 def test_any_character_may_occur_in_a_path(tmp_path, server, protocol):
     neighbor = f"{protocol}{tmp_path}/a1"
     save_at(neighbor, 1)
@@ -465,6 +467,7 @@ def test_a_password_is_never_printed_or_stored(server, caplog, password):
 
 
 @pytest.mark.parametrize("methods", [{"read"}, {"read", "list"}])
+@pytest.mark.matrix
 def test_an_outage_while_loading_is_no_damage(server, methods):
     train("server://host/run", 1, 2)
     server.outage.update(methods)
@@ -505,6 +508,27 @@ def test_a_flipped_bit_is_found_or_harmless(tmp_path, monkeypatch, caplog, name)
         else:
             assert resumed_step(tmp_path, size=5000) == 1
             assert "checksum" in warnings_in(caplog)[0]
+
+
+@pytest.mark.matrix
+def test_without_torchs_crc_a_checkpoint_is_loaded_and_its_damage_is_found(tmp_path, monkeypatch, caplog):
+    # In torch 2.9, `set_crc32_options` has this effect. Later, it doesn't reach the thread that writes checkpoints.
+    monkeypatch.setattr(torch.serialization, "get_crc32_options", lambda: False)
+    train(tmp_path, 1, 2, size=5000)
+    assert resumed_step(tmp_path, size=5000) == 2
+
+    file = folders(tmp_path)[-1] / "__0_0.distcp"
+    assert b"PK\x07\x08\0\0\0\0" in file.read_bytes()  # A zip entry ends with this signature and its CRC-32.
+    file.write_bytes(file.read_bytes().replace(b"little", b"mittle"))
+    assert resumed_step(tmp_path, size=5000) == 1
+    assert "checksum" in warnings_in(caplog)[0]
+
+
+@pytest.mark.matrix
+def test_a_checkpoint_is_loaded_if_the_program_has_made_mmap_the_default(tmp_path):
+    with torch.utils.serialization.config.patch({"load.mmap": True}):
+        train(tmp_path, 1, 2)
+        assert resumed_step(tmp_path) == 2
 
 
 class Trap:
