@@ -25,6 +25,7 @@ from raylaunch.state._messages import Messages
 
 #: A subclass that overrides `__iter__` may have a repeatable order.
 _RANDOM_ITERATIONS = (RandomSampler.__iter__, SubsetRandomSampler.__iter__, WeightedRandomSampler.__iter__)
+_STREAM_MODULE = "datasets.iterable_dataset"
 
 
 class StatefulLoaders:
@@ -106,7 +107,8 @@ def load_state(loader: Any, state: Any) -> None:
     """
     is_litdata = objects.is_instance(loader, "litdata", "StreamingDataLoader") and objects.is_global_loader(loader)
     position = state.get("dataset", {}) if is_litdata else {}
-    if position.get("state_version") == 2:
+    has_known_layout = position.get("state_version") == 2 and "world_size" in position
+    if has_known_layout and hasattr(loader.dataset, "distributed_env"):
         is_resized_now = position["world_size"] != loader.dataset.distributed_env.world_size
         if is_resized_now or position.get("resume_mode") == "elastic":
             position.update(resume_mode="elastic", num_samples_yielded=0)
@@ -128,15 +130,15 @@ def _has_unsaved_random_order(loader: DataLoader[Any]) -> bool:
 
 
 def _is_hugging_face_stream(value: Any) -> bool:
-    return objects.is_instance(value, "datasets.iterable_dataset", "IterableDataset") and objects.is_stateful(value)
+    return objects.is_instance(value, _STREAM_MODULE, "IterableDataset") and objects.is_stateful(value)
 
 
 def _has_shuffle_buffer(stream: Any) -> bool:
-    """Return whether a Hugging Face stream or any of its sources shuffles, by the class names of datasets 5.2."""
+    """Return whether a Hugging Face stream or any of its sources shuffles, by the classes of datasets 4.0 to 5.3."""
     if type(stream).__name__ == "BufferShuffledExamplesIterable" and getattr(stream, "buffer_size", 0) > 1:
         return True
     values = []
     for attribute in vars(stream).values():
         values += attribute if isinstance(attribute, list) else [attribute]
-    sources = [value for value in values if type(value).__name__.endswith("ExamplesIterable")]
+    sources = [value for value in values if objects.is_instance(value, _STREAM_MODULE, "_BaseExamplesIterable")]
     return any(map(_has_shuffle_buffer, sources))

@@ -1,8 +1,9 @@
-"""Corrects how a Hugging Face `IterableDataset` resumes. The behavior was checked with datasets 5.2.
+"""Corrects how a Hugging Face `IterableDataset` resumes. The behavior was checked with datasets 4.0, 5.2 and 5.3.
 
-Without `set_epoch`, such a stream returns to its loaded position in every iteration. Until an iteration's first read,
-it also reports an outdated position, which a loader saves for each worker that hasn't had its turn yet. Both happen in
-the loader's workers, where only the stream's own methods run, so the stream receives a subclass.
+Until an iteration's first read, such a stream reports an outdated position, which a loader saves for each worker that
+hasn't had its turn yet. Before 5.3, the stream returns to its loaded position in every iteration without `set_epoch`.
+Since 5.3, loading a position of an earlier epoch undoes the program's `set_epoch`. All this happens in the loader's
+workers, where only the stream's own methods run, so the stream receives a subclass.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ class _ResumableStream(IterableDataset):  # type: ignore[misc]
     _has_begun_since_load = False
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        super().load_state_dict(state_dict)
+        # An epoch other than 0 is the program's choice, which datasets 5.3 would replace with the saved epoch.
+        if state_dict and self.epoch in (0, state_dict["epoch"]):
+            super().load_state_dict(state_dict)
+        self._starting_state_dict = state_dict  # The first read ignores an empty position, or one of another epoch.
         self._state_dict = state_dict  # `state_dict` returns a copy of this attribute, and the first read replaces it.
         self._has_begun_since_load = False
 
@@ -40,8 +44,9 @@ class _ResumableStream(IterableDataset):  # type: ignore[misc]
 
 
 def make_resumable(stream: Any) -> None:
-    """Let a loaded position apply only to the stream's next iteration."""
-    if not isinstance(stream, _ResumableStream):
+    """Let a loaded position apply only to the stream's next iteration. Leave a stream of an unknown layout alone."""
+    has_known_layout = hasattr(stream, "_starting_state_dict") and "epoch" in (getattr(stream, "_state_dict", {}) or {})
+    if has_known_layout and not isinstance(stream, _ResumableStream):
         original: type = type(stream)
         stream.__class__ = _resumable_class(original)
 

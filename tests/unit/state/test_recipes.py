@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import inspect
 import itertools
 import os
 import random
@@ -181,6 +182,7 @@ def test_load_export_and_go_back(tmp_path, monkeypatch):
     ("workers", "length"),
     [("num_workers=0", 100), ("num_workers=2", 100), ("num_workers=1, persistent_workers=True", 128)],
 )
+@pytest.mark.matrix
 def test_read_a_stream(tmp_path, workers, length):
     """Some failures precede a worker's first batch after a resume or in an epoch. The last is at an epoch's end."""
     import datasets
@@ -213,12 +215,15 @@ class WrappedStream(torch.utils.data.IterableDataset):
 
 @pytest.mark.nightly
 @pytest.mark.frameworks
+@pytest.mark.matrix
 def test_shuffle_a_stream(tmp_path, caplog):
     import datasets
 
     def program(training, shuffle=None):
         stream = datasets.Dataset.from_dict({"id": range(128)}).to_iterable_dataset(num_shards=4)
         code = shuffle or recipe("Shuffle a stream").replace("10_000", "40")
+        if "max_buffer_input_shards" not in inspect.signature(stream.shuffle).parameters:
+            code = code.replace(", max_buffer_input_shards=1", "")  # The guide gives this advice.
         code += "stream = wrap(stream)\n"
         code += recipe("Read a stream").replace("num_workers=4", "num_workers=2")
         run_recipe(
@@ -232,8 +237,9 @@ def test_shuffle_a_stream(tmp_path, caplog):
 
     assert_resumes_exactly(program, tmp_path, fails_at=[5, 6])
     assert "Shuffle a stream" not in caplog.text
+    shuffle = "stream = stream.shuffle(0).map(dict).select_columns('id')\n"
     with pytest.raises(raylaunch.StateError, match="Shuffle a stream"):
-        attempt(lambda training: program(training, shuffle="stream = stream.shuffle(0).map(dict)\n"), tmp_path / "new")
+        attempt(lambda training: program(training, shuffle=shuffle), tmp_path / "new")
 
 
 def test_pause_and_continue_in_the_next_job(tmp_path):
@@ -325,6 +331,7 @@ def add_the_inner_optimizer(training):
 
 @pytest.mark.nightly
 @pytest.mark.frameworks
+@pytest.mark.matrix
 def test_make_a_metric_persistent(tmp_path):
     import torchmetrics
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import pickle
 
 import pytest
@@ -65,19 +66,71 @@ def read(path, kind, *, workers, fails_at=None):
 
 @pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("failures", [(10, 13), pytest.param((9, 10), marks=pytest.mark.nightly)])
-@pytest.mark.parametrize("kind", [*OPTIONS, "stateful"])
+@pytest.mark.parametrize("kind", [*OPTIONS, pytest.param("stateful", marks=pytest.mark.matrix)])
 def test_two_resumes_in_the_second_epoch_change_nothing(tmp_path, kind, failures, workers):
     assert_resumes_change_nothing(tmp_path, kind, failures, workers)
 
 
 @pytest.mark.frameworks
 @pytest.mark.nightly
-@pytest.mark.parametrize("failures", [(10, 13), (9, 10), (8, 16), (15, 17)], ids=str)
+@pytest.mark.parametrize(
+    "failures", [(10, 13), pytest.param((9, 10), marks=pytest.mark.matrix), (8, 16), (15, 17)], ids=str
+)
 @pytest.mark.parametrize(
     ("kind", "workers"), [("stream", 0), ("stream", 2), ("persistent_stream", 2), ("pickled_stream", 0)]
 )
 def test_a_stream_resumes_without_set_epoch(tmp_path, kind, failures, workers):
     assert_resumes_change_nothing(tmp_path, kind, failures, workers)
+
+
+def epochs_of_a_stream(workers):
+    """Return a stream whose epochs have different orders, and its loader."""
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    stream = stateful_loader("stream", workers).dataset
+    if "max_buffer_input_shards" not in inspect.signature(stream.shuffle).parameters:
+        stream = stream.shuffle(seed=0, buffer_size=1)  # In datasets 4.0, the epoch alone doesn't reorder the shards.
+    return stream, StatefulDataLoader(stream, batch_size=2, num_workers=workers)
+
+
+def read_epochs(path, *, workers, total):
+    """Read one epoch in each step, so that each saved position is the end of an earlier epoch."""
+    stream, loader = epochs_of_a_stream(workers)
+    seen = []
+    with raylaunch.State({}, per_rank={"loader": loader}, path=path) as state:
+        for epoch in state.steps(total):
+            stream.set_epoch(epoch)
+            seen.append([batch["id"].tolist() for batch in loader])
+    return seen
+
+
+@pytest.mark.frameworks
+@pytest.mark.nightly
+@pytest.mark.matrix
+@pytest.mark.parametrize("workers", [0, 2])
+def test_a_position_of_an_earlier_epoch_does_not_undo_set_epoch(tmp_path, workers):
+    stream, loader = epochs_of_a_stream(workers)
+    expected = []
+    for epoch in range(4):
+        stream.set_epoch(epoch)
+        expected.append([batch["id"].tolist() for batch in loader])
+
+    seen = []
+    for total in (1, 3, 4):
+        seen += read_epochs(tmp_path, workers=workers, total=total)
+    assert seen == expected
+    assert expected[2] != expected[3]
+
+
+@pytest.mark.frameworks
+@pytest.mark.nightly
+@pytest.mark.matrix
+def test_a_stream_of_an_unknown_layout_is_left_alone():
+    loader = stateful_loader("stream", workers=0)
+    original_class = type(loader.dataset)
+    loader.dataset._state_dict = {"renamed": loader.dataset._state_dict}
+    with raylaunch.State({}, per_rank={"loader": loader}):
+        assert type(loader.dataset) is original_class
 
 
 def assert_resumes_change_nothing(tmp_path, kind, failures, workers):
