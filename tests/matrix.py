@@ -4,11 +4,11 @@
 
 Without arguments, all rows run. A row is one of these:
 
-    oldest      the oldest Python, with the latest patches of the oldest supported torch, Ray and Lightning
-    3.12        this Python, with the newest torch, Ray, Transformers and Lightning; `python3.12` must be on PATH
+    oldest      the oldest Python, with the latest patch of the oldest supported release of each library
+    3.12        this Python, with the newest release of each library; `python3.12` must be on PATH
     tools       Python 3.11 with LLaMA-Factory, and with Transformers 4.57, which such tools still use
     FOLDER      an existing virtual environment that has raylaunch with the extras `test`, `examples`,
-                `frameworks` and `data`
+                `frameworks` and `data`, and the libraries that this file lists
 
 The program prints the table of docs/reference/releases.md row by row, and the output of failures to stderr. A new
 environment takes some gigabytes of a temporary folder (TMPDIR), and is removed before the next one is made. If `uv` is
@@ -30,46 +30,61 @@ from pathlib import Path
 ROOT = Path(__file__).absolute().parent.parent
 PROJECT = (ROOT / "pyproject.toml").read_text(encoding="utf-8")
 PYTHONS = re.findall(r'"Programming Language :: Python :: (3\.\d+)"', PROJECT)
-#: The libraries whose releases differ between the rows.
-LIBRARIES = ("torch", "ray", "transformers", "lightning")
+#: The libraries that have a column in the table.
+COLUMNS = ("torch", "ray", "transformers", "lightning")
+#: The libraries whose private names or behavior raylaunch uses, and whose oldest release pyproject.toml names.
+LIBRARIES = (*COLUMNS, "accelerate", "peft", "datasets", "torchdata", "s3fs", "cloudpickle", "jsonargparse")
+#: The other libraries of that kind. Each row has the newest release that its `LIBRARIES` permit. Mosaic's streaming is
+#: missing, because it needs older releases of numpy and Transformers.
+COMPANIONS = ("fsspec", "trl", "sentence-transformers", "deepspeed", "torchmetrics", "litdata", "joblib", "numba")
+#: LightningCLI needs this extra, and Lightning 2.6 fails with release 5.
+LIGHTNING_CLI = "jsonargparse[signatures]<5"
 #: Without the first pin, pip prefers the newest Accelerate, and installs a LLaMA-Factory from 2024 that permits it.
 #: LLaMA-Factory's Datasets limits fsspec, and pip doesn't find the matching S3 libraries without the other pins.
 LLAMA_FACTORY = ("llamafactory==0.9.5", "datasets==4.0.0", "s3fs==2025.3.0", "boto3==1.41.5")
 #: A program that prints the first cells of a row.
-VERSIONS = (
-    "import platform; from importlib.metadata import version;"
-    f" print(platform.python_version(), *map(version, {LIBRARIES}), sep=' | ')"
-)
+VERSIONS = f"""
+import platform
+from importlib.metadata import version
+others = [name + " " + version(name) for name in {LIBRARIES + COMPANIONS} if name not in {COLUMNS}]
+print(platform.python_version(), *map(version, {COLUMNS}), ", ".join(others), sep=" | ")
+"""
 #: Two test files run at a time, as in the Makefile.
 PYTEST = ("pytest", "-m", "matrix", "-n", "2", "--dist", "loadfile", "--no-loadscope-reorder", "--max-worker-restart=0")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Row:
-    """A release of Python, and the requirement for each of the `LIBRARIES`."""
+    """A release of Python, and what it installs instead of, or besides, the newest libraries."""
 
     python: str
-    requirements: tuple[str, ...] = LIBRARIES
-    #: Further packages. Their tests are skipped in the other rows.
-    tools: tuple[str, ...] = ()
+    pins: tuple[str, ...] = ()
+
+    @property
+    def requirements(self) -> tuple[str, ...]:
+        return (*self.pins, *LIBRARIES, *COMPANIONS, LIGHTNING_CLI)
 
 
 def main() -> int:
     """Test the requested rows. Return 1 if anything has failed, else 0."""
-    oldest_versions = dict(re.findall(r'"([\w-]+)>=([\d.]+)"', PROJECT))
-    oldest = tuple(f"{name}=={oldest_versions[name]}.*" for name in LIBRARIES)
-    rows = {"oldest": Row(python=PYTHONS[0], requirements=oldest, tools=("pytest==8.0.*",))}
+    rows = {"oldest": Row(python=PYTHONS[0], pins=(*map(oldest_release, LIBRARIES), "pytest==8.0.*"))}
     rows |= {python: Row(python=python) for python in PYTHONS}
-    rows["tools"] = Row(
-        python="3.11", requirements=("torch", "ray", "transformers==4.57.*", "lightning"), tools=LLAMA_FACTORY
-    )
+    rows["tools"] = Row(python="3.11", pins=("transformers==4.57.*", *LLAMA_FACTORY))
     names = sys.argv[1:] or list(rows)
     check_arguments(names, rows)
 
-    print("| Python | torch | Ray | Transformers | Lightning | demo | tests | date |")
-    print("|---|---|---|---|---|---|---|---|", flush=True)
+    print("| Python | torch | Ray | Transformers | Lightning | other libraries | demo | tests | date |")
+    print("|---|---|---|---|---|---|---|---|---|", flush=True)
     results = [install_and_test(rows[name]) if name in rows else passes(Path(name).absolute()) for name in names]
     return int(not all(results))
+
+
+def oldest_release(library: str) -> str:
+    """Return a requirement for the lowest bound that pyproject.toml has for a library, such as "torch==2.9.*"."""
+    bounds = re.findall(rf'"{library}(?:\[[\w,]+\])?>=([\d.]+)', PROJECT)
+    lowest = min(tuple(map(int, bound.split("."))) for bound in bounds)
+    major, minor, *_ = (*lowest, 0)
+    return f"{library}=={major}.{minor}.*"
 
 
 def check_arguments(names: list[str], rows: dict[str, Row]) -> None:
@@ -96,11 +111,9 @@ def install_and_test(row: Row) -> bool:
         installer = ["uv", "pip", "install", "-p", python] if shutil.which("uv") else [python, "-m", "pip", "install"]
         installed, _ = run(f"python{row.python}", "-m", "venv", "--upgrade-deps", folder)
         if installed:
-            installed, _ = run(
-                *installer, "-q", *row.requirements, *row.tools, "-e", ".[test,examples,frameworks,data]"
-            )
+            installed, _ = run(*installer, "-q", *row.requirements, "-e", ".[test,examples,frameworks,data]")
         if not installed:
-            print_row(row.python, *row.requirements, "can't be installed", "")
+            print_row(row.python, *[""] * len(COLUMNS), ", ".join(row.pins), "can't be installed", "")
             return False
         return passes(Path(folder))
 

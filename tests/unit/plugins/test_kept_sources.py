@@ -105,6 +105,7 @@ def test_another_program_sees_the_edit_although_the_run_has_imported_the_module_
     [("joblib", "joblib.Memory('cache', verbose=0).cache"), ("numba", "numba.njit(cache=True)")],
     ids=["joblib", "numba"],
 )
+@pytest.mark.matrix
 def test_a_disk_cache_gives_the_next_program_the_edited_result(kept_project, library, decorator, file):
     pytest.importorskip(library)
     text = f"import {library}\n@{decorator}\ndef value():\n    return 'old'\nprint(value())"

@@ -48,6 +48,7 @@ def test_new_runs_continue_at_any_size_and_ignore_a_half_written_checkpoint(clus
 
 
 @pytest.mark.nightly
+@pytest.mark.matrix
 def test_a_file_of_several_parts_returns_exactly(cluster, bucket):
     def count(total):
         os.environ.update(bucket.env)
@@ -81,6 +82,7 @@ def test_storage_that_a_rank_cannot_reach_is_an_error_and_no_new_start(cluster, 
         assert all(part in message for part in (f"rank {rank}", bucket.path, cause))
 
 
+@pytest.mark.matrix
 def test_a_missing_bucket_is_an_error_and_is_not_created(cluster, bucket):
     outcomes = cluster.run("a", train_at, bucket, path="s3://misspelt/run")
     assert "does not exist" in error_of(outcomes, raylaunch.CheckpointError)
@@ -88,6 +90,7 @@ def test_a_missing_bucket_is_an_error_and_is_not_created(cluster, bucket):
 
 
 @pytest.mark.nightly
+@pytest.mark.matrix
 def test_training_outlives_an_outage_and_a_node_that_is_lost_in_it(cluster, bucket):
     def in_an_outage():
         steps = itertools.count(1)

@@ -113,6 +113,7 @@ def follow_the_recipe(library, folder, *, total, workers):
 @pytest.mark.frameworks
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(("library", "workers"), [("litdata", 0), ("litdata", 2), ("streaming", 2)])
+@pytest.mark.matrix
 def test_stream_with_litdata_or_mosaic(cluster, tmp_path, library, workers):
     """An epoch has 8 steps. The run shrinks, resumes at the same size, grows, and shrinks at the end of the epoch."""
     if importlib.util.find_spec(library) is None:
@@ -131,6 +132,7 @@ def test_stream_with_litdata_or_mosaic(cluster, tmp_path, library, workers):
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("library", ["litdata", "streaming"])
 @pytest.mark.parametrize("workers", [0, 2])
+@pytest.mark.matrix
 def test_a_stream_resumes_twice_in_a_later_epoch(cluster, tmp_path, library, workers):
     if importlib.util.find_spec(library) is None:
         pytest.skip(f"{library} isn't installed")
