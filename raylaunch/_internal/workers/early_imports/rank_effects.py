@@ -276,7 +276,8 @@ def find_patches(before: Bindings, after: Bindings) -> Iterator[Patch]:
 def _is_patch(value: object, *, name: str, module: str, old: Mapping[str, object]) -> bool:
     """Return whether the value of a module's attribute is a patch, given the module's earlier attributes."""
     if name not in old:  # A lazy module, such as `transformers`, lacks an attribute until its first use.
-        return not name.startswith("_") and callable(value) and _is_foreign(value, module=module)
+        is_suspect = not name.startswith("_") and callable(value) and _is_foreign(value, module=module)
+        return is_suspect and not _is_export(value, name=name, module=module)
     is_private_state = name.startswith("_") and not _is_code(old[name])
     if value is old[name] or is_private_state or _is_lazy_import(old[name]):
         return False
@@ -294,11 +295,33 @@ def _is_code(value: object) -> bool:
 
 def _is_foreign(value: Any, *, module: str) -> bool:
     """Return whether a function, a class or an object's class was defined outside a module's package."""
+    return _defining_packages(value) != {module.partition(".")[0]}
+
+
+def _defining_packages(value: Any) -> set[str]:
     definition = value if issubclass(type(value), (type, FunctionType)) else type(value)
     origins = [definition.__module__]
     if type(value) is FunctionType:  # `functools.wraps` copies `__module__` from the original.
         origins.append(value.__globals__.get("__name__"))
-    return any(str(origin).partition(".")[0] != module.partition(".")[0] for origin in origins)
+    return {str(origin).partition(".")[0] for origin in origins}
+
+
+def _is_export(value: Any, *, name: str, module: str) -> bool:
+    """Return whether a lazy module has merely fetched an object from another module of its package.
+
+    Such an object looks foreign if it has a decorator, such as `lru_cache`, or if it comes from another library. A
+    program may put its patch into both modules, so the object must also consist only of the code of known libraries.
+    """
+    package = module.partition(".")[0]
+    others = [other for other in list(sys.modules) if other.startswith(f"{package}.") and other != module]
+    is_fetched = any(attributes_of(other).get(name) is value for other in others)
+    return is_fetched and _packages_of_layers(value) <= {package, *FRAMEWORKS, *sys.stdlib_module_names}
+
+
+def _packages_of_layers(value: Any) -> set[str]:
+    """Return the packages that define an object and everything that it wraps."""
+    inner = value.func if type(value) is functools.partial else inspect.getattr_static(value, "__wrapped__", None)
+    return _defining_packages(value) | (set() if inner is None else _packages_of_layers(inner))
 
 
 def _is_lazy_import(value: object) -> bool:

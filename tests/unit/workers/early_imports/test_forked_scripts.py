@@ -269,6 +269,40 @@ CASES = {
             "lib_b/helper": "def helper(): ...",
         },
     ),
+    **{
+        f"a lazy package has a new attribute that is {kind}": Case(
+            train=f"""
+                import functools, sys, lib_b
+                sys.stdout.flush()  # This call ends the preamble.
+                import lib_b._impl
+                {statement}
+                import lib
+            """,
+            lib="import lib_b\nprint(lib_b.cached())",
+            modules={
+                "lib_b/__init__": """
+                    def __getattr__(name):
+                        return globals().setdefault(name, getattr(globals().get("_impl"), name))
+                """,
+                "lib_b/_impl": """
+                    import contextlib, functools
+                    from os.path import join
+
+                    def plain(size=1): return size
+                    cached = functools.lru_cache(plain)
+                    managed = contextlib.contextmanager(plain)
+                    bound = functools.partial(plain, 2)
+                """,
+            },
+            is_early=statement.startswith("from"),
+        )
+        for kind, statement in [
+            ("its own decorated or borrowed function", "from lib_b import bound, cached, join, managed"),
+            ("the program's wrapper of its function", "lib_b.cached = functools.partial(lib_b._impl.plain, 2)"),
+            ("the program's cached function", "lib_b.cached = lib_b._impl.cached = functools.lru_cache(lambda: 2)"),
+            ("the program's partial", "lib_b.cached = lib_b._impl.cached = functools.partial(lambda: 2)"),
+        ]
+    },
     "an unrelated setting and a library's patch of itself are no cutoff": Case(
         train="""
             import lib_b.images
