@@ -16,7 +16,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
 import torch
@@ -45,7 +45,7 @@ _FRAMEWORK_KEYS = ("progress._pickled", "lightning.progress", "lightning.extras"
 
 _NOT_REPEATABLE = (
     "Two runs without a failure already differ, so the effect of a failure can't be checked. Seed the random generators"
-    " before the model is built, keep times out of the State, and use deterministic algorithms or a larger tolerance."
+    " before the model is built, and use deterministic algorithms or a larger tolerance."
 )
 _USUAL_CAUSES = """The usual causes are:
 - A variable that one step hands to the next, such as a prefetched batch or a hidden state, isn't in the State.
@@ -54,6 +54,7 @@ _USUAL_CAUSES = """The usual causes are:
 - A DataLoader with persistent workers draws a seed at its first use. Give it generator=torch.Generator().
 - The code above the loop over the loader derives a variable from an entry. That code runs again after a resume.
 - DDP with three or more ranks rounds differently after a restart. This needs a larger tolerance."""
+_IGNORE_ADVICE = "If this value is meant to differ, as an elapsed time is, add its name to ignore_entries=[...]."
 
 
 class StepBoundary(NamedTuple):
@@ -78,6 +79,7 @@ def check_resume(
     kwargs: Mapping[str, Any] | None = None,
     num_workers: int = 2,
     kill_at: int | Literal["auto"] = "auto",
+    ignore_entries: Collection[str] = (),
     rtol: float = 1e-5,
     atol: float = 1e-7,
     **options: Any,
@@ -105,6 +107,8 @@ def check_resume(
         num_workers: The number of ranks.
         kill_at: The number of finished steps after which the highest rank is killed. "auto" kills the rank
             just after the middle of training.
+        ignore_entries: The names of the entries that may differ, such as an elapsed time. A name with dots, such as
+            "progress.seconds", selects a part of an entry. These entries are still saved and restored.
         rtol: The relative tolerance for floating-point numbers.
         atol: The absolute tolerance for floating-point numbers.
         options: Further arguments for `raylaunch.run`, such as `use_gpu`. The check has its own defaults for some of
@@ -112,8 +116,8 @@ def check_resume(
 
     Raises:
         AssertionError: Nothing was resumed, or the runs differ. The message names the first step and entry that differ.
-        ConfigError: An argument is invalid, the program doesn't loop over `State.steps` or `State.epochs`, or it runs
-            fewer than `kill_at` steps.
+        ConfigError: An argument is invalid, the program doesn't loop over `State.steps` or `State.epochs`, it runs
+            fewer than `kill_at` steps, or it lacks one of `ignore_entries`.
         RunFailedError: The program itself failed.
 
     Example:
@@ -124,7 +128,7 @@ def check_resume(
 
             def test_training_resumes():
                 check_resume(train, args=(small_config,), kill_at=7)
-                check_resume("train.py", args=["--epochs", "2"])
+                check_resume("train.py", args=["--epochs", "2"], ignore_entries=["progress.seconds"])
     """
     if not callable(train_fn):
         args = _command_line(train_fn, args=args, kwargs=kwargs)
@@ -132,6 +136,9 @@ def check_resume(
         options = {"backend": None, "isolation": "process", **options}
     num_workers = check_integer("num_workers", num_workers, minimum=1)
     or_auto(integer_from(1))("kill_at", kill_at)
+    is_list = isinstance(ignore_entries, Collection) and not isinstance(ignore_entries, str)
+    if not is_list or not all(isinstance(name, str) for name in ignore_entries):
+        raise ConfigError(f'ignore_entries={ignore_entries!r}: must be a list of names, such as ["progress.seconds"]')
 
     options.setdefault("spares", 0)
     started_at = time.time()
@@ -157,6 +164,7 @@ def check_resume(
             "the program has made no step in a loop over state.steps or state.epochs. Neither its own code for resuming"
             " nor the fallback of an integration can be checked"
         )
+    _check_ignored_names(ignore_entries, reference)
     # Avoid the exact middle. It is often the end of an epoch, where fewer mistakes would show.
     after_middle = max(1, min(last_step // 2 + 1, last_step - 1))
     kill_at = after_middle if kill_at == "auto" else int(kill_at)
@@ -176,14 +184,32 @@ def check_resume(
             f"With a failure after {kill_at} steps, the training has run from its beginning, so nothing was resumed."
             " Look for a warning that says why the training isn't saved."
         )
-    difference = _first_difference(reference, resumed, rtol=rtol, atol=atol)
+    compare = functools.partial(_first_difference, reference, ignored=ignore_entries, rtol=rtol, atol=atol)
+    difference = compare(resumed)
     if difference is None:
         return
 
-    repeated_difference = _first_difference(reference, record(kill_at=None), rtol=rtol, atol=atol)
+    repeated_difference = compare(record(kill_at=None))
     if repeated_difference is not None:
-        raise AssertionError(f"{_NOT_REPEATABLE} The first difference: {repeated_difference}.")
-    raise AssertionError(f"A failure after {kill_at} steps has changed the training: {difference}. {_USUAL_CAUSES}")
+        raise AssertionError(f"{_NOT_REPEATABLE} The first difference: {repeated_difference}")
+    raise AssertionError(f"A failure after {kill_at} steps has changed the training: {difference} {_USUAL_CAUSES}")
+
+
+def _check_ignored_names(names: Collection[str], records: Records) -> None:
+    """Raise `ConfigError` if a name selects none of the recorded values."""
+    summaries = [summary for rank_records in records for summary in rank_records.values()]
+    keys = {key for summary in summaries for key in summary}
+    for name in names:
+        if any(_tree.belongs_to(key, [name]) for key in keys):
+            continue
+        # A model has too many keys to list, so show only the parts of the entry that the name begins with.
+        parts = name.split(".")
+        known_names = {key.partition(".")[0] for key in keys}
+        known_names |= {".".join(key.split(".")[: len(parts)]) for key in keys if _tree.belongs_to(key, parts[:1])}
+        raise ConfigError(
+            f"ignore_entries: {name!r} isn't among the entries that are compared. Choose from"
+            f" {', '.join(sorted(known_names))}"
+        )
 
 
 def _command_line(script: Any, *, args: Sequence[Any], kwargs: Mapping[str, Any] | None) -> list[str]:
@@ -330,7 +356,9 @@ def _summarize(value: Any) -> Any:
     return samples + block_norms
 
 
-def _first_difference(expected: Records, actual: Records, *, rtol: float, atol: float) -> str | None:
+def _first_difference(
+    expected: Records, actual: Records, *, ignored: Collection[str], rtol: float, atol: float
+) -> str | None:
     """Describe the first difference between the records of two runs, or return None if the runs agree."""
     # The records of a run with a failure begin at the resumed step, so compare only the common boundaries.
     for boundary in sorted(expected[0].keys() & actual[0].keys()):
@@ -338,13 +366,14 @@ def _first_difference(expected: Records, actual: Records, *, rtol: float, atol: 
             expected_entries = expected_records.get(boundary, {})
             actual_entries = actual_records.get(boundary, {})
             for key in {**expected_entries, **actual_entries}:
-                if not _is_close(expected_entries.get(key), actual_entries.get(key), rtol=rtol, atol=atol):
-                    return f"{key} differs on rank {rank} after {boundary.step} steps"
+                is_close = _is_close(expected_entries.get(key), actual_entries.get(key), rtol=rtol, atol=atol)
+                if not is_close and not _tree.belongs_to(key, ignored):
+                    return f"{key} differs on rank {rank} after {boundary.step} steps. {_IGNORE_ADVICE}"
 
     expected_end = max(expected[0])
     actual_end = max(actual[0], default=expected_end)
     if actual_end != expected_end:
-        return f"the loop ends after {actual_end.step} steps, not {expected_end.step}"
+        return f"the loop ends after {actual_end.step} steps, not {expected_end.step}."
     return None
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 import torch
 from torch import nn
@@ -82,3 +84,48 @@ def test_a_wrong_command_line_is_refused(script, options):
 def test_a_variable_that_state_cannot_see_is_found_at_the_first_wrong_step():
     with pytest.raises(AssertionError, match=r"(?s)model\.weight differs on rank 0 after 4 steps.*prefetched"):
         check_resume(train, args=(None,), num_workers=1, kill_at=3, isolation="process")
+
+
+def train_with_times(*, forgets_total=False):
+    progress = {"seconds": 0.0, "seconds_of_data": 0}
+    timer = {"laps": []}
+    total = 0
+    with raylaunch.State({"progress": progress, "timer": timer}) as state:
+        for step in state.steps(6):
+            total += step
+            progress["seconds"] = time.perf_counter_ns()
+            progress["seconds_of_data"] += total if forgets_total else step
+            timer["laps"].append(time.perf_counter_ns())
+
+
+def check_with_times(*, forgets_total=False, **options):
+    kwargs = {"forgets_total": forgets_total}
+    check_resume(train_with_times, kwargs=kwargs, num_workers=1, isolation="process", preload=PRELOAD, **options)
+
+
+@pytest.mark.usefixtures("one_node")
+def test_times_pass_once_they_are_ignored_as_the_message_advises():
+    with pytest.raises(AssertionError, match=r"progress\.seconds differs.*ignore_entries"):
+        check_with_times()
+    check_with_times(ignore_entries=["progress.seconds", "timer"])
+
+
+@pytest.mark.usefixtures("one_node")
+def test_a_mistake_beside_an_ignored_entry_is_blamed_on_the_failure():
+    with pytest.raises(AssertionError, match=r"changed the training: progress\.seconds_of_data.*ignore_entries"):
+        check_with_times(forgets_total=True, ignore_entries=["progress.seconds", "timer"])
+
+
+@pytest.mark.usefixtures("one_node")
+@pytest.mark.parametrize(
+    ("names", "message"),
+    [
+        (["timers"], "'timers'.* progress, timer$"),
+        (["timer", "progress.second"], "'progress.second'.* progress.seconds, progress.seconds_of_data, timer$"),
+        ("timer", "list of names"),
+        (None, "list of names"),
+    ],
+)
+def test_a_wrong_name_to_ignore_is_refused(names, message):
+    with pytest.raises(raylaunch.ConfigError, match=message):
+        check_with_times(ignore_entries=names)
