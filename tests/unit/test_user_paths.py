@@ -22,7 +22,7 @@ from raylaunch._internal.plugins.health_check.agent import run_check
 from raylaunch._internal.torchrun.cluster_command import check_program_exists
 from raylaunch._internal.torchrun.parser import parse
 from raylaunch._internal.torchrun.plan import Plan, plan
-from raylaunch._internal.workers.forks.latest_placeholder import find_matches, parse_placeholders
+from raylaunch._internal.workers.forks.latest_placeholder import Placeholder, find_matches, parse_placeholders
 from raylaunch._user_paths import local_path
 from raylaunch.distutils._config import Config
 from raylaunch.distutils._initialization import _shared_file_url
@@ -88,7 +88,7 @@ def test_the_directory_of_a_rendezvous_file(spelling, home):
 
 def test_the_pattern_for_the_latest_checkpoint(spelling, home):
     (home / "a b" / "step-7").touch()
-    matches = find_matches(f"{spelling}/step-*", str(Path.cwd()))
+    matches = find_matches(Placeholder(f"{spelling}/step-*"), str(Path.cwd()))
     assert [match.path for match in matches] == [f"{home}/a b/step-7"]
 
 

@@ -83,7 +83,7 @@ class LaunchIdentity:
         if runs_own_command and parse_placeholders(self.args) != parse_placeholders(active.args):
             raise ConfigError(
                 f"all ranks resume from the checkpoint that rank 0 finds, but the placeholders differ:{commands}"
-                "Give all launchers of a job the same {latest:GLOB}."
+                "Give all launchers of a job the same {latest:GLOB} or {latest_number:GLOB}."
             )
 
         same_path = self.path == active.path

@@ -60,6 +60,8 @@ def test_the_nodes_of_a_job_may_have_their_own_commands_but_not_their_own_placeh
         check("other.py part-1 {latest:a-*}", has_node_rank=False)
     with pytest.raises(ConfigError, match="placeholders"):
         check("train.py part-1 {latest:b-*}", has_node_rank=True)
+    with pytest.raises(ConfigError, match="placeholders differ"):
+        check("train.py part-1 {latest_number:a-*}", has_node_rank=True)
 
 
 def test_the_refusal_shows_both_commands_and_the_remedy(tmp_path):

@@ -34,10 +34,11 @@ def configure(config: WorkerConfig, options: Options) -> WorkerConfig:
     """Return the config with the settings that only forks need."""
     needs_fresh_interpreter = _fresh_interpreter_reason(options, config.command) is not None
     streams = TerminalStreams() if config.calls_function else terminal_streams()
+    patterns = tuple(placeholder.pattern for placeholder in parse_placeholders(config.command.args))
     return replace(
         config,
         command=replace(config.command, fresh_interpreter=needs_fresh_interpreter),
-        spec=replace(config.spec, latest=parse_placeholders(config.command.args)),
+        spec=replace(config.spec, latest=patterns),
         terminal_streams=streams,
     )
 

@@ -1,4 +1,7 @@
-"""Parses, matches and replaces the placeholder `{latest:GLOB}` in a script's arguments.
+"""Parses, matches and replaces the placeholders `{latest:GLOB}` and `{latest_number:GLOB}` in a script's arguments.
+
+The first stands for the path of a match, and the second for the number in that path, such as 40 for `model_000040.pt`.
+The coordinator sees only patterns and paths, so it treats both alike.
 
 The driver calls `parse_placeholders`, and rank 0's store process calls `find_matches`. When the coordinator has
 chosen among the matches (`core/coordinator/decisions/latest_checkpoint.py`), each node agent calls `fill_in`.
@@ -11,26 +14,37 @@ import glob
 import os
 import re
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from raylaunch._internal.core.protocol.events import Match
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._user_paths import local_path
 
 #: Matches the start of a placeholder, but not `${latest:`, which is the syntax of OmegaConf and of shells.
-_PLACEHOLDER_START = re.compile(r"(?<!\$)\{latest:")
+_PLACEHOLDER_START = re.compile(r"(?<!\$)\{latest(_number)?:")
 #: Matches a whole argument with one placeholder. The argument is dropped if there is no checkpoint, so it must not
 #: contain other settings. Spaces, commas and braces around the placeholder suggest a shell command, a list or JSON, and
 #: are rejected.
-_ARGUMENT = re.compile(r"(?P<before>[^\s{},]*)\{latest:(?P<glob>[^\s{}][^{}]*)\}(?P<after>[^\s{},]*)")
+_ARGUMENT = re.compile(
+    r"(?P<before>[^\s{},]*)\{latest(?P<number>_number)?:(?P<glob>[^\s{}][^{}]*)\}(?P<after>[^\s{},]*)"
+)
+#: Matches each wildcard of a glob pattern.
+_WILDCARD = re.compile(r"[*?\[]")
 #: Matches an option that has no attached value, such as `--resume`.
 _OPTION = re.compile(r"--?[^\W\d][^=\s]*")
 #: The maximum number of matches per pattern that are reported to the coordinator.
 MAX_MATCHES = 5
 
 
-def parse_placeholders(args: Sequence[str]) -> tuple[str, ...]:
-    """Return the patterns of the placeholders, in their order. Raises `ConfigError` if one is malformed."""
-    patterns = []
+class Placeholder(NamedTuple):
+    pattern: str
+    #: Whether the placeholder stands for the number in a path, and not for the path.
+    is_number: bool = False
+
+
+def parse_placeholders(args: Sequence[str]) -> tuple[Placeholder, ...]:
+    """Return the placeholders, in their order. Raises `ConfigError` if one is malformed."""
+    placeholders = []
     for arg in filter(_PLACEHOLDER_START.search, args):
         parts = _ARGUMENT.fullmatch(arg)
         if parts is None:
@@ -43,12 +57,17 @@ def parse_placeholders(args: Sequence[str]) -> tuple[str, ...]:
                 f"{arg!r}: a placeholder can't search a URL, so each restart would begin at step 0. Use the path of a"
                 " mounted folder, or let the script find its latest checkpoint"
             )
-        patterns.append(parts["glob"])
-    return tuple(patterns)
+        if parts["number"] and _WILDCARD.findall(parts["glob"]) != ["*"]:
+            raise ConfigError(
+                f"{arg!r}: this placeholder needs exactly one * in the place of the number, and no other wildcard."
+                " Write it as in '--resume-from-step={latest_number:out/model_*.pt}'"
+            )
+        placeholders.append(Placeholder(pattern=parts["glob"], is_number=bool(parts["number"])))
+    return tuple(placeholders)
 
 
 def fill_in(args: Sequence[str], paths: Sequence[str | None]) -> tuple[str, ...]:
-    """Return the arguments with each placeholder replaced by the corresponding path.
+    """Return the arguments with each placeholder replaced by the corresponding path, or by that path's number.
 
     If a path is None, its argument is dropped. In the form `--resume {latest:...}`, the option is dropped too.
     """
@@ -62,7 +81,8 @@ def fill_in(args: Sequence[str], paths: Sequence[str | None]) -> tuple[str, ...]
 
         path = next(remaining_paths)
         if path is not None:
-            filled_args.append(parts["before"] + path + parts["after"])
+            value = _number_at_star(path, pattern=parts["glob"]) if parts["number"] else path
+            filled_args.append(f"{parts['before']}{value}{parts['after']}")
             continue
 
         is_bare_value = "=" not in parts["before"] and not arg.startswith("-")
@@ -77,22 +97,26 @@ def _is_option(arg: str) -> bool:
     return bool(_OPTION.fullmatch(arg)) and not _PLACEHOLDER_START.search(arg)
 
 
-def find_matches(pattern: str, cwd: str) -> tuple[Match, ...]:
-    """Return up to `MAX_MATCHES` matches of a glob pattern relative to `cwd`, with the newest first.
+def find_matches(placeholder: Placeholder, cwd: str) -> tuple[Match, ...]:
+    """Return up to `MAX_MATCHES` matches of a placeholder relative to `cwd`, with the newest first.
 
     The newest match is the path with the highest numbers, such as step counts. Modification times only break ties.
     Raises OSError if the directory can't be read, and blocks for as long as the file system does.
     """
-    pattern = local_path(pattern)
+    pattern = local_path(placeholder.pattern)
     # `glob` ignores errors, so an unreadable directory would look empty, and training would restart from step 0.
     # `os.listdir` does raise errors, so first call it on the directory before the pattern's first wildcard, such as
     # `out` for `out/checkpoint-*`.
-    directory = os.path.dirname(re.split(r"[*?\[]", pattern)[0])
+    directory = os.path.dirname(_WILDCARD.split(pattern)[0])
     with contextlib.suppress(FileNotFoundError):
         os.listdir(os.path.join(cwd, directory))
 
     paths = glob.glob(pattern, root_dir=cwd, recursive=True)
     paths = [path for path in paths if os.path.exists(os.path.join(cwd, path))]  # omit broken links
+    if placeholder.is_number:
+        # Keep one path for each number, so that falling back to the previous match reaches an earlier checkpoint.
+        paths_by_number = {_number_at_star(path, pattern=pattern): path for path in sorted(paths)}
+        paths = [path for number, path in paths_by_number.items() if number is not None]
 
     # Finding a modification time may walk a whole directory, so do that only for the highest-numbered paths.
     highest_numbers = sorted(map(_numbers_in, paths))[-MAX_MATCHES:]
@@ -101,6 +125,23 @@ def find_matches(pattern: str, cwd: str) -> tuple[Match, ...]:
     matches = [Match(path=path, changed=_modification_time(os.path.join(cwd, path))) for path in candidates]
     matches.sort(key=lambda match: (_numbers_in(match.path), match.changed, match.path), reverse=True)
     return tuple(matches[:MAX_MATCHES])
+
+
+def _number_at_star(path: str, *, pattern: str) -> int | None:
+    """Return the first number in the part of a path that the pattern's only `*` has matched, or None.
+
+    Digits next to the `*` belong to the number, so `model_*000.pt` gives 4000 for `model_004000.pt`.
+    """
+    before, _, after = pattern.partition("*")
+    # Count the components from the end, because the pattern's start may be `~`, which each node expands differently.
+    index = -len(os.path.normpath(f"*{after}").split(os.sep))
+    name = os.path.normpath(path).split(os.sep)[index]
+    star_start = len(os.path.basename(before))
+    star_end = len(name) - len(after.partition(os.sep)[0])
+    for digits in re.finditer(r"[0-9]+", name):
+        if digits.end() > star_start and digits.start() < star_end:
+            return int(digits[0])
+    return None
 
 
 def _numbers_in(path: str) -> list[list[int]]:

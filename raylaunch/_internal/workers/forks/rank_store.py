@@ -21,7 +21,7 @@ from raylaunch._internal.core.rank.worker_process import WorkerProcess
 from raylaunch._internal.core.system.env import rank_title
 from raylaunch._internal.core.system.process_control import set_title
 from raylaunch._internal.failures.endings import Ending, EndKind
-from raylaunch._internal.workers.forks.latest_placeholder import find_matches
+from raylaunch._internal.workers.forks.latest_placeholder import find_matches, parse_placeholders
 from raylaunch._internal.workers.forks.messages import ForkRequest
 
 #: How long to retry binding --master-port, in seconds. The previous generation's store may still be using the port.
@@ -91,8 +91,9 @@ class StoreProcess(WorkerProcess):
 
     def find_latest(self, cwd: str) -> tuple[tuple[Match, ...], ...] | Ending:
         """Return the matches for each `{latest:GLOB}` placeholder, or an `Ending` if the search fails."""
+        placeholders = parse_placeholders(self._config.command.args)
         try:
-            return tuple(find_matches(pattern, cwd) for pattern in self._config.spec.latest)
+            return tuple(find_matches(placeholder, cwd) for placeholder in placeholders)
         except OSError as error:
             return Ending(EndKind.CANNOT_WORK, message=f"can't find the matches of {{latest:...}}: {error}")
 
