@@ -15,6 +15,7 @@ Read the modules in this order:
 - _loader.py installs that batch sampler in each training loader.
 - _resizing.py adjusts settings such as `accumulate_grad_batches` to a new world size.
 - _files.py lets `ModelCheckpoint` overwrite the files of steps that are repeated after a failure.
+- _cli.py lets LightningCLI start again in a directory that has its `config.yaml`.
 - _fallback.py resumes from Lightning's own checkpoints if State doesn't support the program.
 - _support.py lists the Lightning internals that the integration uses, and detects unsupported programs.
 """

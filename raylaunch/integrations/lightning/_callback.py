@@ -27,12 +27,32 @@ from raylaunch.integrations._calls import call_suffix, record_call, redirect_dur
 from raylaunch.integrations._common import check_state_options, refuse_mistake
 from raylaunch.integrations._fallback import SETTINGS_KEY
 from raylaunch.integrations.lightning import _support
+from raylaunch.integrations.lightning._cli import choose_config_file
 from raylaunch.integrations.lightning._fit import CHECKPOINT_KEY, FitHandler
 from raylaunch.state._checkpoints.urls import absolute_path
 from raylaunch.state._run_link import refuse_relative_path_on_own_disk
 
 
-class Snapshots(Callback):  # type: ignore[misc]
+def _imported_callback_classes() -> list[type]:
+    """Return `Callback`, and its copy in the standalone package `pytorch_lightning` if that is imported."""
+    standalone_class = getattr(sys.modules.get("pytorch_lightning"), "Callback", Callback)
+    return [Callback] if standalone_class is Callback else [Callback, standalone_class]
+
+
+class _CallbackOfBothPackages(*_imported_callback_classes()):  # type: ignore[misc]
+    """Makes `Snapshots` a callback of `lightning.pytorch` and of `pytorch_lightning`.
+
+    LightningCLI checks the class before it creates an instance, so the bases include each package that is imported
+    already. `__new__` serves a package that is imported later. That method can't be defined in `Snapshots`,
+    because jsonargparse 4 would then read its signature instead of the signature of `__init__`.
+    """
+
+    def __new__(cls, *_: Any, **__: Any) -> Any:
+        lacks_base = cls is Snapshots and not issubclass(cls, _imported_callback_classes()[-1])
+        return object.__new__(_class_for_both_packages() if lacks_base else cls)
+
+
+class Snapshots(_CallbackOfBothPackages):
     """A Lightning callback that saves training progress with `State`, and resumes from it automatically.
 
     `fit` resumes from the latest snapshot (in memory) or checkpoint (in `path`), and continues with the next sample. If
@@ -46,6 +66,9 @@ class Snapshots(Callback):  # type: ignore[misc]
 
     If the storage fails, or the state has NaN, infinity or a value that can't be pickled, the save is skipped with a
     warning. Replicas that differ between the ranks, and changes to skipped frozen weights, are still errors.
+
+    If LightningCLI finds a `config.yaml` with other contents in its log directory, that file stays, and the
+    configuration is saved as `config-v1.yaml`.
 
     If State doesn't support the program, as with DeepSpeed, the callback warns and resumes from Lightning's own
     checkpoints instead. See docs/how-to/frameworks.md for details.
@@ -81,14 +104,6 @@ class Snapshots(Callback):  # type: ignore[misc]
             trainer.fit(module, train_loader)
     """
 
-    def __new__(cls, *_: Any, **__: Any) -> Snapshots:  # noqa: PYI034 - Self needs Python 3.11
-        """Create an instance that also works with the standalone package `pytorch_lightning`, if that is imported."""
-        standalone_package = sys.modules.get("pytorch_lightning")
-        needs_both_bases = (
-            cls is Snapshots and standalone_package is not None and standalone_package.Callback is not Callback
-        )
-        return object.__new__(_class_for_both_packages() if needs_both_bases else cls)
-
     def __init__(
         self,
         path: str | os.PathLike[str],
@@ -96,10 +111,11 @@ class Snapshots(Callback):  # type: ignore[misc]
         save_interval_seconds: float | Literal["auto"] | None = "auto",
         keep: int = 3,
         overhead: float | Literal["every_step", "no_regular_snapshots"] = 0.03,
-        skip_frozen: Collection[str] | Literal["auto"] = "auto",
+        # LightningCLI checks values against these annotations, and jsonargparse 4.39 knows only `list`.
+        skip_frozen: list[str] | Collection[str] | Literal["auto"] = "auto",
         hyperparameter_policy: Literal["error", "saved", "program"] = "error",
         check_replicas: bool = True,
-        ignore_warnings: Collection[str] = (),
+        ignore_warnings: list[str] | Collection[str] = (),
     ) -> None:
         if path is None:
             raise StateError("path=None: Snapshots needs a directory that all nodes share, or a URL")
@@ -121,6 +137,7 @@ class Snapshots(Callback):  # type: ignore[misc]
 
     def setup(self, trainer: Any, _module: Any, stage: str) -> None:
         """Create a handler if Lightning is setting up `fit` for real training."""
+        choose_config_file(trainer)  # A restart also repeats a validation that precedes `fit`.
         if stage != "fit" or trainer.fast_dev_run or _is_tuning(trainer, ignored=self._options["ignore_warnings"]):
             return
 

@@ -64,6 +64,8 @@ CHECKPOINT_ATTRIBUTES = (
 WRAPPED_SAMPLER = "_sampler"
 #: The attribute that Lightning's `Tuner` sets on its callbacks. If it is missing, tuning causes a needless warning.
 TUNER_FLAG = "_early_exit"
+#: The attributes of LightningCLI's `SaveConfigCallback`. If any is missing, a restart may fail on "config.yaml".
+CONFIG_CALLBACK_NAMES = ("parser", "config", "config_filename", "overwrite", "save_to_log_dir", "already_saved")
 
 
 def find_callbacks(trainer: Any, *class_names: str) -> list[Any]:
