@@ -482,6 +482,7 @@ def test_only_the_pretrained_weights_of_a_trained_peft_model_are_left_out(traini
     from torch.distributed.checkpoint import FileSystemReader
     from transformers import BertConfig, BertForMaskedLM, BertModel
 
+    pytest.importorskip("transformers", minversion="5")  # Earlier releases don't flag the weights that they load.
     config = BertConfig(vocab_size=20, hidden_size=8, num_hidden_layers=1, num_attention_heads=1, intermediate_size=8)
     BertForMaskedLM(config).save_pretrained(tmp_path / "base")
     for max_epochs in (1, 2):
