@@ -47,7 +47,7 @@ class _CallbackOfBothPackages(*_imported_callback_classes()):  # type: ignore[mi
     because jsonargparse 4 would then read its signature instead of the signature of `__init__`.
     """
 
-    def __new__(cls, *_: Any, **__: Any) -> Any:
+    def __new__(cls, *_: Any, **__: Any) -> Snapshots:
         lacks_base = cls is Snapshots and not issubclass(cls, _imported_callback_classes()[-1])
         return object.__new__(_class_for_both_packages() if lacks_base else cls)
 
