@@ -25,6 +25,8 @@ class Bucket:
     outage: Path
     #: If this file exists, the upload of rank 1's data takes as many seconds as it says.
     delay: Path
+    #: The server appends a line for each request.
+    log: Path
 
     @property
     def path(self) -> str:
@@ -63,7 +65,8 @@ class S3Server:
         self._process.communicate()
 
     def new_bucket(self) -> Bucket:
-        bucket = Bucket(f"b-{secrets.token_hex(4)}", self._endpoint, self._folder / "outage", self._folder / "delay")
+        files = {name: self._folder / name for name in ("outage", "delay", "log")}
+        bucket = Bucket(f"b-{secrets.token_hex(4)}", self._endpoint, **files)
         bucket.outage.unlink(missing_ok=True)
         bucket.delay.unlink(missing_ok=True)
         bucket.request("PUT", bucket.name)
@@ -82,6 +85,8 @@ def serve(folder: Path, descriptor: int) -> None:
 
     @Request.application
     def application(request: Request):
+        with (folder / "log").open("a") as log:
+            print(request.method, request.full_path, file=log)
         if (folder / "outage").exists():
             return error(503, "ServiceUnavailable")
         if KEY not in request.headers.get("Authorization", ""):

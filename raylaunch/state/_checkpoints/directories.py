@@ -29,7 +29,7 @@ import errno
 import posixpath
 import re
 import secrets
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 from raylaunch.state._candidates import CheckpointId
 from raylaunch.state._checkpoints.checksums import ChecksumError, CommitMarker
@@ -111,11 +111,12 @@ class DirectoryManager:
         entries = self._entries()
         if self._inherited_names and not entries:  # This is another attempt, after an error.
             raise FileNotFoundError("the contents have vanished while the path was being listed")
+        listed_files = self._files.entries_below("step-") if entries else {}
         for entry in entries:
             if not (entry.is_directory or entry.is_link):
                 continue
             try:
-                directory = self._inspect(entry)
+                directory = self._inspect(entry, listed_files.get(entry.name, ()))
                 if directory is None:
                     copy = self._inspect_copy(entry.name)
                     if copy is not None:
@@ -285,9 +286,9 @@ class DirectoryManager:
             self._inherited_names = {entry.name for entry in entries}
         return entries
 
-    def _inspect(self, entry: DirectoryEntry) -> CheckpointDirectory | None:
+    def _inspect(self, entry: DirectoryEntry, files: Sequence[DirectoryEntry] = ()) -> CheckpointDirectory | None:
         """Return the result of `_read_directory`, and remember it unless a run may still change the directory."""
-        directory = self._read_directory(entry)
+        directory = self._read_directory(entry, files)
         if directory is None:
             is_settled = entry.name in (self._inherited_names or ())
         else:
@@ -298,16 +299,19 @@ class DirectoryManager:
             self._settled.pop(entry.name, None)
         return directory
 
-    def _read_directory(self, entry: DirectoryEntry) -> CheckpointDirectory | None:
-        """Describe a checkpoint directory. Return None unless it is a real directory with a matching owner marker."""
+    def _read_directory(self, entry: DirectoryEntry, files: Sequence[DirectoryEntry]) -> CheckpointDirectory | None:
+        """Describe a checkpoint directory. Return None unless it is a real directory with a matching owner marker.
+
+        `files` has the directory's contents if the caller has already listed them.
+        """
         match = _NAME_PATTERN.fullmatch(entry.name)
         if match is None or not entry.is_directory:
             return None
 
-        contents = {file.name: file for file in self._files.entries(entry.name)}
+        contents = {file.name: file for file in files or self._files.entries(entry.name)}
         if OWNER_MARKER not in contents or contents[OWNER_MARKER].is_link:
             return None
-        if self._files.read(f"{entry.name}/{OWNER_MARKER}") != _owner_marker(entry.name):
+        if not self._files.has_contents(entry.name, contents[OWNER_MARKER], _owner_marker(entry.name)):
             return None
         is_committed = COMMIT_MARKER in contents
         notes = self._notes_among(contents)

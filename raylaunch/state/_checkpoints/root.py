@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import functools
+import hashlib
 import math
 import os
 import posixpath
@@ -86,6 +87,8 @@ class DirectoryEntry(NamedTuple):
     name: str
     is_directory: bool
     is_link: bool
+    #: A file's ETag on S3. It is the MD5 digest of a small file, unless the bucket encrypts with keys of its own.
+    etag: str = ""
 
 
 class StorageRoot:
@@ -149,6 +152,24 @@ class StorageRoot:
             is_directory = detail["type"] == "directory" and not is_link
             entries.append(DirectoryEntry(name=name, is_directory=is_directory, is_link=is_link))
         return entries
+
+    def entries_below(self, prefix: str) -> dict[str, list[DirectoryEntry]]:
+        """List the files of all directories whose names have a prefix, by directory. S3 lists 1,000 in one request.
+
+        Other file systems would list each directory in turn, so the result is empty there.
+        """
+        details = self._request(self._fs.find, self.root, prefix=prefix, detail=True) if self._is_s3 else {}
+        entries: dict[str, list[DirectoryEntry]] = {}
+        for path, detail in details.items():
+            directory, name = posixpath.split(path.removeprefix(f"{self.root}/"))
+            entry = DirectoryEntry(name=name, is_directory=False, is_link=False, etag=detail.get("ETag", ""))
+            entries.setdefault(directory, []).append(entry)
+        return entries
+
+    def has_contents(self, directory: str, file: DirectoryEntry, data: bytes) -> bool:
+        """Return whether a listed file contains exactly `data`. A matching ETag saves the request."""
+        digest = hashlib.md5(data, usedforsecurity=False).hexdigest()
+        return file.etag.strip('"') == digest or self.read(f"{directory}/{file.name}") == data
 
     def exists(self, path: str) -> bool:
         """Return whether a file exists.

@@ -54,6 +54,12 @@ class Bucket:
         items = self.top.get(directory, {}) if directory else self.top
         return [DirectoryEntry(name, isinstance(value, dict), is_link=False) for name, value in items.items()]
 
+    def entries_below(self, prefix):
+        return {name: self.entries(name) for name in self.top if name.startswith(prefix)}
+
+    def has_contents(self, directory, file, data):
+        return self.read(f"{directory}/{file.name}") == data
+
     def exists(self, path):
         folder, name = self._locate(path)
         return name in folder
