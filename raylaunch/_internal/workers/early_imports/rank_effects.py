@@ -313,8 +313,8 @@ def _is_export(value: Any, *, name: str, module: str) -> bool:
     program may put its patch into both modules, so the object must also consist only of the code of known libraries.
     """
     package = module.partition(".")[0]
-    others = [other for other in list(sys.modules) if other.startswith(f"{package}.") and other != module]
-    is_fetched = any(attributes_of(other).get(name) is value for other in others)
+    siblings = [sibling for sibling in list(sys.modules) if sibling.startswith(f"{package}.") and sibling != module]
+    is_fetched = any(attributes_of(sibling).get(name) is value for sibling in siblings)
     return is_fetched and _packages_of_layers(value) <= {package, *FRAMEWORKS, *sys.stdlib_module_names}
 
 
