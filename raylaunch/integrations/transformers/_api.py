@@ -163,9 +163,7 @@ def _train(
 ) -> Any:
     """Train with State if possible, and otherwise with the fallback. `suffix` is the `call_suffix` of `output_dir`."""
     try:
-        return train_with_state(
-            trainer, requested, is_first_call=not suffix, state_options=state_options, options=options
-        )
+        return train_with_state(trainer, requested, suffix=suffix, state_options=state_options, options=options)
     except UnsupportedTrainerError as error:
         # Run the fallback outside this handler, so that this error isn't chained to every later exception.
         reason = str(error)

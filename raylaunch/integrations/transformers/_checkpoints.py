@@ -303,6 +303,15 @@ def is_stopped_at(directory: str, *, step: int) -> bool:
     return from_rank_0(is_stopped)
 
 
+def has_fallback_progress(output_dir: str, *, suffix: str) -> bool:
+    """Return whether the fallback has begun a training run that it can resume. All ranks must call this function."""
+    directory = os.path.join(output_dir, FALLBACK_DIRECTORY + suffix)
+    branch = Branch.read(directory)
+    users_checkpoint = find_checkpoint(branch.run_id is not None and not suffix, output_dir, branch=branch.name)
+    checkpoints = [users_checkpoint, find_checkpoint(requested=True, output_dir=directory)]
+    return any(checkpoint is not None and checkpoint.has_optimizer for checkpoint in checkpoints)
+
+
 def has_later_calls(output_dir: str) -> bool:
     """Return whether a second call of `train` has used a directory. All ranks must call this function."""
     directories = _list(Path(output_dir), "_raylaunch*-2*") if get_context().rank == 0 else []

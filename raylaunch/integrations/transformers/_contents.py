@@ -83,6 +83,7 @@ class TrainerProgress:
     #: See `calls.cleanup_directories`.
     cleanup_directories: tuple[str, ...] = ()
     #: The number of steps by which the position in the data lags, because `ignore_data_skip` has begun an epoch anew.
+    #: The missing steps of short epochs count as negative.
     repeated_steps: int = 0
     #: The result of `save_metrics`.
     metrics: dict[str, bytes] = field(default_factory=dict)
@@ -202,7 +203,10 @@ def refuse_other_seeds(saved: Collection[Seeds], args: Any, *, policy: str, path
 
 def loader_rows(args: Any) -> Table:
     """Return the rows that describe the loader. Each release has some of these arguments."""
-    names = ("dataloader_drop_last", "train_sampling_strategy", "group_by_length")
+    names = (
+        *("dataloader_drop_last", "train_sampling_strategy", "group_by_length"),
+        *("batch_sampler", "multi_dataset_batch_sampler"),  # These are arguments of sentence-transformers.
+    )
     arguments = {name: getattr(args, name) for name in names if hasattr(args, name)}
     return describe_loader(world_size=args.world_size, **arguments)
 

@@ -3,7 +3,8 @@
 Trainer doesn't save its position in the data. It derives the position, the total number of steps and the schedule from
 the number of finished steps and the length of its loader. A resume is therefore exact only if an epoch is divided into
 the same steps as before. The integration ensures this with `adapted_accumulation`, which preserves the global batch
-size, and `RepeatableSampler`, which preserves the order and the length of an epoch.
+size, and `RepeatableSampler`, which preserves the order and the length of an epoch. A custom batch sampler gets
+`RepeatableBatches` instead, which preserves them only at the same world size.
 """
 
 from __future__ import annotations
@@ -13,8 +14,9 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from raylaunch._client import can_resize
 from raylaunch._internal.failures.errors import StateError
-from raylaunch.integrations._common import warn_once
+from raylaunch.integrations._common import refuse_mistake, warn_once
 from raylaunch.integrations._global_batch import accumulation_steps, check_world_sizes
 from raylaunch.integrations.transformers._support import global_batch_sampler
 from raylaunch.state._entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
@@ -190,3 +192,66 @@ class RepeatableSampler:
 
         # If the epoch is padded, the extra samples come from its beginning.
         yield from itertools.islice(itertools.cycle(indices), sum(self._measure_epoch(len(indices))))
+
+
+class RepeatableBatches(RepeatableSampler):
+    """Wraps a custom batch sampler that has `set_epoch`. The constructor installs the wrapper in the loader.
+
+    The batches are drawn only as the loader needs them, because such a sampler may read every sample to form them.
+    `generators` also contains the epoch's number and its first batch.
+
+    Raises:
+        StateError: The run's size can change, or differs from the `initial` layout.
+    """
+
+    def __init__(self, loader: Any, *, initial: StepLayout, current: StepLayout, ignored: Collection[str]) -> None:
+        self._sampler = global_batch_sampler(loader)
+        self._epoch: int | None = None
+        self.generators = None
+        if can_resize() or current != initial:
+            refuse_mistake(
+                "resize",
+                f"{type(self._sampler).__name__} forms its own batches, so another world size or batch size may change"
+                " the samples of a step, and a loss that compares them. Give the run the fixed world size"
+                f" {initial.world_size}, with batches of {initial.batch_size}",
+                ignored=ignored,
+            )
+        owner = loader.base_dataloader if loader.batch_sampler is self._sampler else loader.batch_sampler
+        vars(owner)["batch_sampler"] = self  # DataLoader forbids assigning this attribute.
+
+    def set_epoch(self, epoch: int) -> None:
+        self._epoch = epoch
+        self._sampler.set_epoch(epoch)
+
+    def __len__(self) -> int:
+        return len(self._sampler)
+
+    def __iter__(self) -> Iterator[Any]:
+        if self.generators is None:
+            states = get_generator_states(cuda=False)
+            first_batch, batches = self._begin_epoch()
+            self.generators = states | {"epoch": self._epoch, "first_batch": first_batch}
+        else:
+            batches = self._repeat_epoch(self.generators)
+        yield from batches  # A DataLoader with workers also creates an iterator that it never advances.
+
+    def _repeat_epoch(self, saved: dict[str, Any]) -> Iterator[Any]:
+        # On several ranks, the loader that skips the finished batches doesn't pass on the epoch (Accelerate 1.15).
+        if saved.get("epoch") is not None:
+            self.set_epoch(saved["epoch"])
+        with preserve_cpu_generators():
+            set_generator_states(saved)
+            first_batch, batches = self._begin_epoch()
+        if first_batch != saved.get("first_batch"):
+            warn_once(
+                f"{type(self._sampler).__name__} forms other batches than before the resume, so samples may be repeated"
+                " or skipped in this epoch. Let its order depend only on a constant seed and on set_epoch",
+                topic="batches",
+            )
+        return batches
+
+    def _begin_epoch(self) -> tuple[str, Iterator[Any]]:
+        """Let the sampler shuffle. Return a description of its first batch, and an iterator over all batches."""
+        batches = iter(self._sampler)
+        first_batches = list(itertools.islice(batches, 1))
+        return repr(first_batches), itertools.chain(first_batches, batches)

@@ -34,6 +34,7 @@ from raylaunch.integrations.transformers import _support
 from raylaunch.integrations.transformers._checkpoints import (
     earlier_training_error,
     find_checkpoint,
+    has_fallback_progress,
     identify_request,
     reject_missing_checkpoint,
 )
@@ -54,14 +55,14 @@ from raylaunch.state._sources import saved_time
 
 
 def train_with_state(
-    trainer: Any, requested: Any, *, is_first_call: bool, state_options: Mapping[str, Any], options: Mapping[str, Any]
+    trainer: Any, requested: Any, *, suffix: str, state_options: Mapping[str, Any], options: Mapping[str, Any]
 ) -> Any:
     """Train with snapshots, and return the `TrainOutput`.
 
     Args:
         trainer: The Trainer.
         requested: The user's `resume_from_checkpoint`.
-        is_first_call: Whether this is the process's first training run in `output_dir`.
+        suffix: The `call_suffix` of `output_dir`, which is empty for the process's first training run there.
         state_options: The keyword arguments for `State`.
         options: The keyword arguments for `trainer.train`.
 
@@ -70,7 +71,7 @@ def train_with_state(
     """
     _support.check_trainer(trainer)
     args = trainer.args
-    start = _find_starting_point(args, requested, state_options["path"])
+    start = _find_starting_point(args, requested, state_options["path"], suffix=suffix)
     current_layout = StepLayout.from_arguments(args)
     policy = state_options["hyperparameter_policy"]
     initial_layout = continued_layout(start.layout, current_layout, requested=requested, policy=policy)
@@ -108,7 +109,7 @@ def train_with_state(
             warn_if_policy_is_ignored(policy)
             refuse_moving_reference(trainer, ignored=state_options["ignore_warnings"])
             stack.enter_context(override_attributes(trainer, _load_optimizer_and_scheduler=callback.load_optimizer))
-            is_stopped = start.checkpoint.is_stopped_early and requested is True and is_first_call
+            is_stopped = start.checkpoint.is_stopped_early and requested is True and not suffix
             # From a checkpoint that the user has named, Trainer may make one more step, as it does without raylaunch.
             if start.request is None or is_restart():
                 stack.enter_context(
@@ -137,12 +138,14 @@ def train_with_state(
     return output
 
 
-def _find_starting_point(args: Any, requested: Any, path: Any) -> StartingPoint:
+def _find_starting_point(args: Any, requested: Any, path: Any, *, suffix: str) -> StartingPoint:
     """Choose between the saved State, the requested Trainer checkpoint, and starting from scratch."""
     checkpoint = find_checkpoint(requested, args.output_dir)
     request = identify_request(requested, checkpoint)
     saved_state = DrivenState.peek(path)
     if saved_state is None:
+        if has_fallback_progress(args.output_dir, suffix=suffix):
+            raise _support.UnsupportedTrainerError("the training run in output_dir has begun without them")
         layout = StepLayout.from_arguments(args)
         if checkpoint is not None:
             layout = checkpoint.initial_layout(layout)
@@ -246,12 +249,16 @@ def _stub_checkpoint(trainer: Any, progress: TrainerProgress) -> Iterator[str]:
         eval_steps=args.eval_steps,
         save_steps=args.save_steps,
     )
+    plain_load = trainer._load_from_checkpoint  # noqa: SLF001 - in REQUIRED_ATTRIBUTES
+
+    def load_weights(checkpoint: str, *arguments: Any, **keywords: Any) -> None:
+        if checkpoint != directory:  # A subclass may load its best model with this method too.
+            plain_load(checkpoint, *arguments, **keywords)
+
     with (
         tempfile.TemporaryDirectory() as directory,
         override_attributes(args, eval_on_start=False, ignore_data_skip=False),
-        override_attributes(
-            trainer, _load_from_checkpoint=lambda *_, **__: None, _load_rng_state=lambda *_, **__: None
-        ),
+        override_attributes(trainer, _load_from_checkpoint=load_weights, _load_rng_state=lambda *_, **__: None),
     ):
         position.save_to_json(os.path.join(directory, _support.STATE_FILE))
         yield directory

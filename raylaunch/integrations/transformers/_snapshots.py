@@ -38,7 +38,7 @@ from raylaunch.integrations.transformers._contents import (
     restore_callbacks,
     schedule_settings,
 )
-from raylaunch.integrations.transformers._data import RepeatableSampler, StepLayout
+from raylaunch.integrations.transformers._data import RepeatableBatches, RepeatableSampler, StepLayout
 from raylaunch.state._driven import DrivenState, compute_state_dict
 from raylaunch.state._entries.generators import get_generator_states, set_generator_states
 from raylaunch.state._entries.objects import is_stateful
@@ -83,6 +83,8 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         train_loss: The mean loss including the steps before a resume, which Trainer's own mean omits. It is None unless
             a resumed training run has finished.
     """
+
+    _sampler: RepeatableSampler
 
     def __init__(self, trainer: Any, *, start: StartingPoint, counts: Counts, state_options: Mapping[str, Any]) -> None:
         self.has_begun = False
@@ -207,12 +209,11 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         trainer = self._trainer
         progress = self._start.progress
         self._dataset = loader.dataset
-        self._sampler = RepeatableSampler(
-            loader,
-            initial=self._start.layout,
-            current=StepLayout.from_arguments(trainer.args),
-            even_batches=trainer.accelerator.even_batches,
-        )
+        layouts = {"initial": self._start.layout, "current": StepLayout.from_arguments(trainer.args)}
+        if _support.forms_batches_by_epoch(_support.global_batch_sampler(loader)):
+            self._sampler = RepeatableBatches(loader, **layouts, ignored=self._state_options["ignore_warnings"])
+        else:
+            self._sampler = RepeatableSampler(loader, **layouts, even_batches=trainer.accelerator.even_batches)
         if progress is not None:
             self._sampler.restore_seed(progress.order_seed)
         return loader
@@ -369,12 +370,8 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
             self._continues_epoch = False
             return
 
-        if self._step_in_epoch(state):
-            warn_once(
-                "a callback has cut an epoch short. Trainer computes its position from the number of steps, so samples"
-                " may be repeated or skipped after a resume",
-                topic="short epoch",
-            )
+        # A callback or a batch sampler may have cut the last epoch short, and Trainer derives its position from steps.
+        self._repeated_steps -= -self._step_in_epoch(state) % self._steps_per_epoch
         self._sampler.generators = None
         self._advance(state)
 

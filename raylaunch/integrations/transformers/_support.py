@@ -8,7 +8,9 @@ the patch that keeps a finished training from making another step.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping
+import dis
+import itertools
+from collections.abc import Iterator, Mapping, Sized
 from typing import Any
 
 import torch
@@ -46,7 +48,7 @@ RUNNING_SUMS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "cu
 #: The corresponding attributes of TRL's trainers. Not every TRL trainer has both.
 TRL_RUNNING_SUMS = ("_metrics", "_total_train_tokens")
 #: A subclass that overrides any of these methods is unsupported: it has its own loop, or restores data that State
-#: doesn't save.
+#: doesn't save. See `_loads_only_weights` for the exception.
 RESUMING_METHODS = (
     "_inner_training_loop",
     "_run_epoch",
@@ -133,6 +135,8 @@ def check_trainer(trainer: Any) -> None:
     is_unsharded_qlora = getattr(trainer.model, "is_loaded_in_4bit", False) and not trainer.is_fsdp_enabled
     is_in_order = getattr(args, "dataloader_in_order", True)  # Transformers 4.57 lacks this argument.
     overridden_methods = [name for name in RESUMING_METHODS if _is_overridden(trainer, name)]
+    if "_load_from_checkpoint" in overridden_methods and _loads_only_weights(trainer):
+        overridden_methods.remove("_load_from_checkpoint")
     if all(_is_overridden(trainer, name) for name in GENERATOR_METHODS):
         overridden_methods += GENERATOR_METHODS
 
@@ -152,6 +156,25 @@ def check_trainer(trainer: Any) -> None:
     for reason, applies in conditions_by_reason.items():
         if applies:
             raise UnsupportedTrainerError(reason)
+
+
+def _loads_only_weights(trainer: Any) -> bool:
+    """Return whether a subclass's `_load_from_checkpoint` only reads the model's state dict from another format.
+
+    Such a method, as in sentence-transformers, calls `load_state_dict` instead of the inherited method, assigns no
+    attribute, and uses only the trainer's `model` and `args`. Any other method may restore more than State saves, such
+    as a moving average. No call could reveal that before a checkpoint exists, so this function reads the code.
+    """
+    code = getattr(type(trainer)._load_from_checkpoint, "__code__", None)  # noqa: SLF001 - in REQUIRED_ATTRIBUTES
+    if code is None or "load_state_dict" not in code.co_names or "_load_from_checkpoint" in code.co_names:
+        return False
+    for current, following in itertools.pairwise(dis.get_instructions(code)):
+        # From Python 3.13 on, one instruction may load two variables.
+        names = current.argval if isinstance(current.argval, tuple) else (current.argval,)
+        uses_other_attribute = code.co_varnames[0] in names and following.argval not in ("model", "args")
+        if uses_other_attribute or current.opname in ("STORE_ATTR", "STORE_GLOBAL"):
+            return False
+    return True
 
 
 def runs_program_before_loader(trainer: Any) -> bool:
@@ -179,16 +202,25 @@ def _is_overridden(trainer: Any, name: str) -> bool:
 def check_loader(loader: Any, batch_size: int) -> None:
     """Raise `UnsupportedTrainerError` if the training loader can't resume in the middle of an epoch."""
     batch_sampler = global_batch_sampler(loader)
-    has_standard_classes = _class_name(loader) == LOADER_CLASS and type(batch_sampler) is BatchSampler
-    if not has_standard_classes or batch_sampler.batch_size != batch_size:
+    has_known_batches = type(batch_sampler) is BatchSampler or forms_batches_by_epoch(batch_sampler)
+    is_supported = _class_name(loader) == LOADER_CLASS and has_known_batches
+    if not is_supported or getattr(batch_sampler, "batch_size", None) != batch_size:
         raise UnsupportedTrainerError(
             "the position in an iterable data set, or in dispatched or custom batches, can't be restored"
         )
+    if forms_batches_by_epoch(batch_sampler):
+        return
 
     sampler = batch_sampler.sampler
     is_globally_random = _class_name(sampler) in GLOBALLY_RANDOM_SAMPLERS and sampler.generator is None
     if not is_globally_random and _class_name(sampler) not in REPEATABLE_SAMPLERS:
         raise UnsupportedTrainerError(f"the order of the {type(sampler).__name__} can't be restored")
+
+
+def forms_batches_by_epoch(batch_sampler: Any) -> bool:
+    """Return whether a custom batch sampler declares that the epoch's number determines its batches."""
+    is_by_epoch = hasattr(batch_sampler, "set_epoch") and not hasattr(batch_sampler, "state_dict")
+    return is_by_epoch and isinstance(batch_sampler, Sized)
 
 
 def global_batch_sampler(loader: Any) -> Any:
