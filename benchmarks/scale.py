@@ -82,6 +82,10 @@ class SimulatedAgent:
         """Do what `NodeAgent.apply` does."""
         self._driver.apply(batch)
 
+    async def last_applied(self) -> int:
+        """Do what `NodeAgent.last_applied` does."""
+        return self._driver.last_applied
+
     async def next_reply(self, received: int, first: Sequence[CommandBatch]) -> AgentReply:
         """Do what `NodeAgent.next_reply` does."""
         for batch in first:
