@@ -168,13 +168,15 @@ def _apply_verdict(state: CoordinatorState, incident: Incident, failure: Failure
     restarts = state.run.restarts
     # An exception may be a mere consequence of a killed rank, or of a drain.
     is_excused = failure.node_id in state.cluster.draining_nodes or failure.generation == restarts.excused_generation
-    is_charged = incident.root_cause().failure == failure and not is_excused
+    would_start_over = state.spec.has_default_restarts and not state.run.progress.can_resume
+    may_end_run = would_start_over and not is_excused and not failure.ending._cause.is_collateral
     has_returned = restarts.errors.record(failure, next_generation=state.generation.number + 1)
     verdict = restart_policy.decide(
         failure.ending._cause,
         is_spare=False,
         is_first_start=failure.generation <= 1,
-        may_repeat_training=is_charged and state.spec.has_default_restarts and not state.run.progress.can_resume,
+        # The search for the root cause comes last. For the failure of each rank, it would take quadratic time.
+        may_repeat_training=may_end_run and incident.root_cause().failure == failure,
         has_returned=has_returned,
     )
     if verdict.excludes_node:

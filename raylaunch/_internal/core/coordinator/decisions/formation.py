@@ -406,7 +406,8 @@ def _renew_placement_groups(state: CoordinatorState, reason: str) -> None:
 def log_forming(state: CoordinatorState) -> None:
     generation = state.generation
     message = f"forming generation {generation.number}: {generation.joined}/{generation.world_size} ranks joined"
-    _log_if_due(state, generation.reminder, message)
+    if not _waits_quietly(state):
+        _log_if_due(state, generation.reminder, message)
 
 
 def _log_waiting(state: CoordinatorState, *, seconds_left: float) -> None:
@@ -415,8 +416,11 @@ def _log_waiting(state: CoordinatorState, *, seconds_left: float) -> None:
         state.output.wake_at(reminder.due_at)
         return
 
-    is_first_message = reminder.count == 0
     lacks_capacity = state.rendezvous.shortage is Shortage.CAPACITY
+    if not lacks_capacity and _waits_quietly(state):
+        return
+
+    is_first_message = reminder.count == 0
     if not lacks_capacity:
         message = f"waiting for workers: {_describe_starting_workers(state, with_hint=not is_first_message)}"
     elif _awaits_autoscaler(state):
@@ -436,13 +440,21 @@ def _log_waiting(state: CoordinatorState, *, seconds_left: float) -> None:
     _log_if_due(state, reminder, message, shortage=lacks_capacity)
 
 
-def _log_if_due(state: CoordinatorState, reminder: Reminder, message: str, *, shortage: bool = False) -> None:
-    is_launching = state.generation.number == 0 or (state.generation.number == 1 and state.phase is Phase.FORMING)
-    is_ordinary_wait = is_launching and not shortage
+def _is_launching(state: CoordinatorState) -> bool:
+    return state.generation.number == 0 or (state.generation.number == 1 and state.phase is Phase.FORMING)
+
+
+def _waits_quietly(state: CoordinatorState) -> bool:
+    """Return whether a launch is too young for a message about its workers. If so, request a `Tick` for later."""
     quiet_until = state.rendezvous.began_at + QUIET_LAUNCH_SECONDS
-    if is_ordinary_wait and state.now < quiet_until:
+    is_quiet = _is_launching(state) and state.now < quiet_until
+    if is_quiet:
         state.output.wake_at(quiet_until)
-        return
+    return is_quiet
+
+
+def _log_if_due(state: CoordinatorState, reminder: Reminder, message: str, *, shortage: bool = False) -> None:
+    is_ordinary_wait = _is_launching(state) and not shortage
     level = Level.INFO if is_ordinary_wait and reminder.count == 0 else Level.WARNING
     if reminder.fire(state.now):
         state.log(message, level, shortage=shortage and not _lacks_healthy_nodes(state))
