@@ -12,6 +12,7 @@ A checkpoint is on storage that all nodes share, either at a path or at an fsspe
     root.py         file operations under the path, and their retries
     s3.py           what S3 needs beyond these operations
     checksums.py    detects damaged files
+    hints.py        lets Linux write to the disk and map memory ahead of time
     room.py         keeps an integration's own checkpoints from taking the space for the program's results
     urls.py         parses URLs, and hides their passwords
 """

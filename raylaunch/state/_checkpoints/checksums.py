@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import io
 import json
-import zlib
 from collections.abc import Callable
 from typing import Any, NamedTuple
+
+from zlib_ng.zlib_ng import crc32
 
 from raylaunch.state._format import FORMAT_VERSION
 
@@ -53,13 +54,13 @@ class CommitMarker(NamedTuple):
     def encode(self) -> bytes:
         """Serialize the marker as two lines: the checksum of the JSON body, and then the body."""
         body = json.dumps({"format": self.format_version, "step": self.step, "files": self.files}).encode()
-        return b"%08x\n%b" % (zlib.crc32(body), body)
+        return b"%08x\n%b" % (crc32(body), body)
 
     @classmethod
     def decode(cls, data: bytes) -> CommitMarker:
         """Parse the result of `encode`. Raise `ChecksumError` if the data is damaged."""
         checksum, _, body = data.partition(b"\n")
-        if not body or checksum != b"%08x" % zlib.crc32(body):
+        if not body or checksum != b"%08x" % crc32(body):
             raise ChecksumError("the checksum of the commit marker is wrong")
         fields = json.loads(body)
         marker = cls(step=fields["step"], files={}, format_version=fields.get("format", 0))
@@ -100,7 +101,7 @@ class ChecksumWriter:
                 raise
             if not offset_in_block:
                 self._blocks.append(0)
-            self._blocks[-1] = zlib.crc32(piece, self._blocks[-1])
+            self._blocks[-1] = crc32(piece, self._blocks[-1])
             self._size += len(piece)
             remaining = remaining[len(piece) :]
         return len(view)
@@ -194,7 +195,7 @@ class VerifyingReader(io.RawIOBase):
         for index in range(first, last + 1):
             offset = (index - first) * BLOCK_BYTES
             block = data[offset : offset + BLOCK_BYTES]
-            if zlib.crc32(block) != self._checksums.blocks[index]:
+            if crc32(block) != self._checksums.blocks[index]:
                 raise ChecksumError(f"the checksum of {self._name} is wrong in the block at byte {start + offset}")
             self._cache[index] = block
 

@@ -17,6 +17,7 @@ from torch.distributed.checkpoint.metadata import MetadataIndex
 
 from raylaunch._internal.private_apis import torch_private
 from raylaunch.state._checkpoints.checksums import ChecksumError, ChecksumWriter, FileChecksums, VerifyingReader
+from raylaunch.state._checkpoints.hints import EagerFile
 from raylaunch.state._checkpoints.records import RecordWriter
 from raylaunch.state._checkpoints.root import StorageRoot, retry
 
@@ -71,7 +72,7 @@ class CheckpointFiles:
     def create(self, path: str) -> Iterator[ChecksumWriter]:
         """Open a new file for writing. At the end of the block, sync the file and record its checksums."""
         with self._files.create(path) as file:
-            stream = ChecksumWriter(file)
+            stream = ChecksumWriter(EagerFile(file) if self._files.is_local else file)
             try:
                 yield stream
             finally:

@@ -14,6 +14,7 @@ from torch.distributed.checkpoint.metadata import MetadataIndex
 
 from raylaunch._internal.private_apis import torch_private
 from raylaunch.state._checkpoints.files import METADATA, CheckpointFiles
+from raylaunch.state._checkpoints.hints import populating
 from raylaunch.state._checkpoints.records import RecordReader
 from raylaunch.state._tensors import Overlap, TensorDescriber, find_overlap, local_shard
 
@@ -45,7 +46,9 @@ class CheckpointReader:
         records = RecordReader()
         for name, reads in self._plan(targets).items():
             reads.sort(key=lambda read: read.span.start)
-            with self._files.open(f"{self._directory}/{name}", [read.span for read in reads]) as stream:
+            spans = [read.span for read in reads]
+            whole_targets = [read.local for read in reads if read.overlap.is_whole]
+            with populating(whole_targets), self._files.open(f"{self._directory}/{name}", spans) as stream:
                 for span, local, overlap in reads:
                     saved = records.read(stream, span, out=local if overlap.is_whole else None)
                     if saved is not local:

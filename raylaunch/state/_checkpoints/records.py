@@ -15,12 +15,13 @@ import random
 import struct
 import sys
 import zipfile
-import zlib
 from collections.abc import Hashable
 from typing import Any, NamedTuple, cast
 
 import torch
+from zlib_ng.zlib_ng import crc32
 
+from raylaunch.state._checkpoints.hints import populate
 from raylaunch.state._tensors import dense_strides, memory_of
 
 #: Up to this size, a template is faster than `torch.save`.
@@ -85,7 +86,7 @@ class _Template:
             self.is_correct = has_crcs and has_values and archive.testzip() is None
 
     def record(self, values: bytes | memoryview) -> bytes:
-        crc = zlib.crc32(values)
+        crc = crc32(values)
         for offset in self._crc_offsets:
             _CRC.pack_into(self._trailer, offset, crc)
         return b"".join((self._header, values, self._trailer))
@@ -111,6 +112,7 @@ class RecordReader:
             return _load(_Window(stream, span))
         if out is None or not out.is_cpu or _layout(out) != _layout(saved):
             out = torch.empty_strided(saved.shape, saved.stride(), dtype=saved.dtype, device="cpu")
+            populate(out)
         stream.readinto(memory_of(out))
         torch.autograd.graph.increment_version(out)  # As after `copy_`, autograd must notice the change.
         return out
