@@ -9,6 +9,15 @@ Nobody may be watching a later run, and the driver may only have updated a timer
 ranks' code takes a part that differs. Code that passes an object on, or calls its method, takes the whole object.
 
 The *script* is the user's code on the driver's stack, together with the user's functions that this code calls.
+
+The check misses the following, and the ranks then train with their modules' own values:
+
+- A change that an import makes, such as `import overrides` in the driver. A module's top level has left the stack.
+- A change through another name for a part of the object, as after `options = cfg.optimizer`. Only the objects that
+  are themselves variables of a module are watched.
+- A value that a module reads only during its import, as in `WIDTH = cfg.width`. The driver follows only functions.
+- Code that is reached by a computed name, as with `importlib.import_module(name)` or `globals()[name]`.
+- A change outside the sample of a large object (see `fingerprints.py`), and code to which only such a part leads.
 """
 
 from __future__ import annotations
@@ -23,10 +32,17 @@ import re
 import sys
 import traceback
 from collections import Counter, defaultdict
+from collections.abc import Iterable
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
-from raylaunch._internal.core.pickling.fingerprints import CONSTANT_TYPES, fingerprint, is_definition
+from raylaunch._internal.core.pickling.fingerprints import (
+    MANY_ITEMS,
+    MAX_SEARCHED_PARTS,
+    SCALAR_TYPES,
+    fingerprint,
+    is_definition,
+)
 from raylaunch._internal.core.pickling.imported_objects import ImportedObjectsMixin, import_module, key_of
 from raylaunch._internal.core.pickling.variable_uses import (
     ASSIGN,
@@ -41,7 +57,6 @@ from raylaunch._internal.core.pickling.variable_uses import (
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.own_code import PYTHON, is_own_code, library_of
 
-_LEAVES = CONSTANT_TYPES - {tuple}
 #: For the key of a variable, the paths through which the ranks' code takes values.
 _Paths = dict[Any, set[tuple[str, ...]]]
 _WHOLE_OBJECT = ()
@@ -75,17 +90,23 @@ def find_changes(call: Any, pickler: ImportedObjectsMixin) -> Changes:
         uses = [use for use, variable in suspects if variable == (module, name)]
         missed = [use for use in uses if not handled & {key, (key, use.path, use.action)}]
         if key in read and missed:
-            changes[module, name] = _describe_change(value, missed, paths=read[key])
+            changes[module, name] = _describe_change(value, missed, paths=read[key], max_work=_max_work(changes))
     return changes
 
 
-def _describe_change(value: Any, uses: list[Use], *, paths: set[tuple[str, ...]]) -> Change:
+def _max_work(changes: Changes) -> int:
+    """Return the limit for the fingerprint of each variable. Many variables share the time, down to a minimum."""
+    return max(200_000 // max(len(changes), 4), 5000)
+
+
+def _describe_change(value: Any, uses: list[Use], *, paths: set[tuple[str, ...]], max_work: int) -> Change:
     """Combine the script's uses that may change a variable with the paths through which the ranks take its values."""
     if has_driver_trained:
-        return Change(uses[0].place, is_swept=False, parts={path: _fingerprint(_part(value, path)) for path in paths})
+        return Change(uses[0].place, is_swept=False, parts=_fingerprints(value, paths, max_work=max_work))
     assigned = [use for use in uses if use.is_in_running_loop and use.action in (ASSIGN, UPDATE)]
     swept = [use for use in assigned if any(_overlaps(use.path, path) for path in paths)]
-    return Change((swept or uses)[0].place, is_swept=bool(swept), parts={_WHOLE_OBJECT: _fingerprint(value)})
+    parts = _fingerprints(value, [_WHOLE_OBJECT], max_work=max_work)
+    return Change((swept or uses)[0].place, is_swept=bool(swept), parts=parts)
 
 
 def _overlaps(assigned: tuple[str, ...], taken: tuple[str, ...]) -> bool:
@@ -113,7 +134,7 @@ def refuse_missed_changes(changes: Changes) -> None:
         if not change or not own_module:
             continue
         own = vars(own_module).get(name)
-        if change.is_swept or any(_fingerprint(_part(own, path)) != part for path, part in change.parts.items()):
+        if change.is_swept or _fingerprints(own, change.parts, max_work=_max_work(changes)) != change.parts:
             problem = "gets a value for each run" if change.is_swept else "has other values"
             raise ConfigError(
                 f"{name!r} of the module {module} {problem} in the driver, which may have changed it at {change.place}."
@@ -175,7 +196,7 @@ def _changed_object(use: Use, pickler: ImportedObjectsMixin) -> list[tuple[str, 
     # A library's object counts if the script has imported it by its name. An object that can't be pickled, such as a
     # console, describes its process.
     is_watched = not library or (library != PYTHON and not use.is_attribute)
-    return [holder] if holder and is_watched and (is_written or pickler.is_picklable(use.value)) else []
+    return [holder] if holder and is_watched and (is_written or pickler.is_picklable(use.value, sample=True)) else []
 
 
 def _follow(call: Any, pickler: ImportedObjectsMixin, libraries: set[str | None]) -> tuple[_Paths, set[Any]]:
@@ -190,15 +211,22 @@ def _follow(call: Any, pickler: ImportedObjectsMixin, libraries: set[str | None]
     paths: _Paths = defaultdict(set)
     handled: set[Any] = set()
     visited: dict[tuple[int, str], Any] = {}
+    # For a part, the id of the variable in which the search has found it. Each variable has a limit of its own.
+    roots: dict[int, int] = {}
+    searched: Counter[int] = Counter()
     # An object is a part of the call itself, or of a copied global variable, or it comes from a rank's module.
     pending: list[tuple[Any, str]] = [(call, "call")]
     for value, origin in ((value, origin) for value, origin in pending if (id(value), origin) not in visited):
         visited[id(value), origin] = value
         reached.update([id(value)] if origin == "module" or is_definition(value) else [])
         if not is_definition(value):
-            parts = [part for part in gc.get_referents(value) if type(part) not in _LEAVES]
+            parts = [part for part in gc.get_referents(value)[:MANY_ITEMS] if type(part) not in SCALAR_TYPES]
             contained.update(map(id, parts) if origin == "module" else ())
-            pending += [(part, origin) for part in parts]
+            root = roots.get(id(value), id(value))
+            is_exhausted = searched[root] > MAX_SEARCHED_PARTS
+            searched[root] += len(parts)
+            roots.update(dict.fromkeys(map(id, parts), root))
+            pending += [(part, origin) for part in parts if not is_exhausted or is_definition(part)]
         elif type(value) is not FunctionType:
             module = value.__module__ if issubclass(type(value), type) else vars(value).get("__name__", "")
             is_copy = module not in pickler.modules
@@ -250,7 +278,14 @@ def _library_of_module(name: str) -> str | None:
     return library_of(str(vars(sys.modules[name]).get("__file__") or "<frozen >"))
 
 
-def _fingerprint(value: Any) -> str:
-    """Return a fingerprint that, for a class, covers the attributes too."""
+def _fingerprints(value: Any, paths: Iterable[tuple[str, ...]], *, max_work: int) -> dict[tuple[str, ...], str]:
+    """Return the fingerprints of the parts at `paths`. Several paths may lead to one part, as properties do."""
+    parts = {path: _part(value, path) for path in paths}
+    distinct = {id(part): part for part in parts.values()}
+    texts = {key: fingerprint([part, _class_attributes(part)], max_work=max_work) for key, part in distinct.items()}
+    return {path: texts[id(part)] for path, part in parts.items()}
+
+
+def _class_attributes(value: Any) -> dict[str, Any]:
     attributes = vars(value) if issubclass(type(value), type) else {}
-    return fingerprint([value, {name: item for name, item in attributes.items() if not name.startswith("_")}])
+    return {name: item for name, item in attributes.items() if not name.startswith("_")}

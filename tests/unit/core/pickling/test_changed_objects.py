@@ -36,6 +36,25 @@ NETS = {"net": Net}
 DEVICE = "class Device(str):\n    __slots__ = ()"
 HEAD = "import functools, model, settings\nfrom __main__ import launch\nfrom settings import DEVICE, console, options\n"
 
+CATALOG = """
+import os, threading, types
+from settings import options
+class Row:
+    def __init__(self, number): self.label = number
+class Index:
+    def __init__(self, **parts):
+        self.rows = [Row(number) for number in range(20_000)]
+        self.solver = types.SimpleNamespace(rates=[1])
+        vars(self).update(parts)
+    def describe(self): return len(self.rows)
+index = Index(words={f"word {number}" for number in range(5000)})
+guarded = Index(pid=os.getpid(), lock=threading.Lock())
+holder = Index(nested={"options": [options]})
+def rate(): return index.solver.rates[0]
+def held_rate(): return holder.nested["options"][0].rate
+def guarded_rate(): return guarded.solver.rates[0]
+"""
+
 #: Each script wants a rate of 2. The values are the script, and the variable that the error names.
 REFUSED = {
     "attribute": ("options.rate = 2\nlaunch(model.rate)", "options"),
@@ -49,6 +68,8 @@ REFUSED = {
     "replaced_function": ("model.rate = lambda: 2\nlaunch(model.Net().forward)", "rate"),
     "registry": ("options.rate = 2\nlaunch(lambda: model.NETS['net']().forward())", "options"),
     "default_argument": ("options.rate = 2\nlaunch(functools.partial(model.default_argument))", "options"),
+    "setting_of_an_index": ("import catalog\ncatalog.index.solver.rates[0] = 2\nlaunch(catalog.rate)", "index"),
+    "object_inside_an_index": ("import catalog\noptions.rate = 2\nlaunch(catalog.held_rate)", "options"),
     "change_of_a_copy": (
         "def f():\n    options.rate = 2\n    return model.rate()\noptions.rate = 2\nlaunch(f)",
         "options",
@@ -65,6 +86,11 @@ ACCEPTED = {
     "repeated": "def f():\n    settings.set_rate(2)\n    return model.rate()\nsettings.set_rate(2)\nlaunch(f)",
     "accepted_by_one_line": (
         "def f():\n    from settings import options as _\n    return model.rate() + 1\noptions.seen = 1\nlaunch(f)"
+    ),
+    "unchanged_index": "import catalog\ncatalog.index.describe()\nlaunch(lambda: catalog.rate() + 1)",
+    "index_with_a_lock": "import catalog\ncatalog.guarded.describe()\nlaunch(lambda: catalog.guarded_rate() + 1)",
+    "copy_with_one_edited_record": (
+        "from catalog import index\nindex.rows[12_345].label = 2\nlaunch(lambda: index.rows[12_345].label)"
     ),
     "later_generation": "options.rate = 3\nlaunch(lambda: model.rate() + 1, generation=2)",
 }
@@ -176,6 +202,7 @@ def outcomes(tmp_path_factory):
     folder = tmp_path_factory.mktemp("project")
     scripts = {name: script for name, (script, _) in REFUSED.items()} | ACCEPTED
     files = {f"{name}_script": HEAD + script for name, script in scripts.items()}
+    files["catalog"] = CATALOG
     sweeps = {name: (change, "", f"rate = {read}") for name, (change, read, _) in SWEEPS.items()}
     drivers = {f"twice_{name}": parts for name, parts in (CORRECT_DRIVERS | sweeps).items()}
     for name, (before, after, body) in drivers.items():
