@@ -32,15 +32,39 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import raylaunch
+from benchmarks.report import write_between
 from raylaunch import State
+from raylaunch.state._tensors import memory_of
 from raylaunch.testing import LocalCluster
 
-#: The number of blocks, the parameters of each block, and their shape. Adam adds three tensors to each parameter.
-WORKLOADS = {"many": (40, 50, (8, 1024)), "large": (1, 5, (4096, 4096))}
-LABELS = {"many": "8,000 tensors, 197 MB", "large": "20 tensors, 1 GB"}
 OURS = "State"
+#: The physical limit of a save: the tensors' bytes in one file, which nothing can load.
+PLAIN_WRITE = "a plain write"
 #: The first snapshots allocate memory, and aren't measured.
 WARM_UP_STEPS = 4
+
+
+def many_layers() -> nn.Module:
+    return nn.Sequential(*(nn.Sequential(*(nn.Linear(1024, 8, bias=False) for _ in range(50))) for _ in range(40)))
+
+
+def llama(*, vocabulary: int = 16_000, width: int = 512, hidden: int = 1408, layers: int = 8) -> nn.Module:
+    """Return a module with the 75 parameters of a Llama. It has no forward pass."""
+
+    def layer() -> nn.Module:
+        attention = [nn.Linear(width, width, bias=False) for _ in range(4)]
+        feed_forward = [nn.Linear(*sizes, bias=False) for sizes in ((width, hidden), (width, hidden), (hidden, width))]
+        return nn.ModuleList([*attention, *feed_forward, nn.RMSNorm(width), nn.RMSNorm(width)])
+
+    head = nn.Linear(width, vocabulary, bias=False)
+    return nn.Sequential(nn.Embedding(vocabulary, width), *(layer() for _ in range(layers)), nn.RMSNorm(width), head)
+
+
+#: The label and the model of each workload. The labels include the three tensors that AdamW adds to each parameter.
+WORKLOADS: dict[str, tuple[str, Callable[[], nn.Module]]] = {
+    "many": ("8,000 tensors, 197 MB", many_layers),
+    "llama": ("a Llama, 505 MB", llama),
+}
 
 
 def memory(field: str) -> int:
@@ -49,7 +73,7 @@ def memory(field: str) -> int:
 
 
 class Workload:
-    """A model with a trained Adam, on one rank. The measurements of rank 0 go to the file `samples` in `folder`."""
+    """A model with a trained AdamW, on one rank. The measurements of rank 0 go to the file `samples` in `folder`."""
 
     def __init__(self, name: str, folder: Path, *, is_sharded: bool = False) -> None:
         torch.set_num_threads(1)
@@ -58,12 +82,10 @@ class Workload:
         self.folder = folder
         #: State's loop, which stays open until the rank is killed.
         self.steps: Iterator[int] = iter(())
-        self.label = LABELS[name] + (", FSDP2" if is_sharded else "")
+        label, build_model = WORKLOADS[name]
+        self.label = label + (", FSDP2" if is_sharded else "")
         self.is_first = not dist.is_initialized() or dist.get_rank() == 0
-        blocks, count, (rows, columns) = WORKLOADS[name]
-        self.model = nn.Sequential(
-            *(nn.Sequential(*(nn.Linear(columns, rows, bias=False) for _ in range(count))) for _ in range(blocks))
-        )
+        self.model = build_model()
         if is_sharded:
             fully_shard(self.model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
         self.optimizer = self.new_optimizer()
@@ -71,8 +93,8 @@ class Workload:
             moments = {key: torch.full_like(parameter, 0.25) for key in ("exp_avg", "exp_avg_sq")}
             self.optimizer.state[parameter] = {"step": torch.tensor(1.0), **moments}
 
-    def new_optimizer(self) -> torch.optim.Adam:
-        return torch.optim.Adam(self.model.parameters())
+    def new_optimizer(self) -> torch.optim.AdamW:
+        return torch.optim.AdamW(self.model.parameters())
 
     def state_dict(self, convert: Callable[[torch.Tensor], torch.Tensor] | None = None) -> dict[str, Any]:
         """Return the state dicts. `convert` replaces the optimizer's tensors, which a resume has to allocate."""
@@ -119,12 +141,17 @@ def save(workload: Workload, contender: str) -> None:
             dcp.save(workload.state_dict(), checkpoint_id=path)
     else:
         with workload.timed("Save", contender), (path / "all.pt").open("wb") as file:
-            torch.save(workload.state_dict(), file)
+            if contender == PLAIN_WRITE:
+                file.writelines(map(memory_of, workload.tensors()))
+            else:
+                torch.save(workload.state_dict(), file)
             file.flush()
             os.fsync(file.fileno())
 
 
 def resume(workload: Workload, contender: str) -> None:
+    if contender == PLAIN_WRITE:
+        return
     path = workload.folder / contender
     optimizer = workload.new_optimizer()
     with workload.timed("Resume", contender):
@@ -205,7 +232,7 @@ def wait_until_idle() -> None:
         time.sleep(0.1)
 
 
-def print_rows(samples: Path) -> None:
+def table_rows(samples: Path) -> Iterator[str]:
     tasks: dict[str, dict[str, list[list[float]]]] = defaultdict(lambda: defaultdict(list))
     for line in samples.read_text().splitlines():
         task, contender, figures = json.loads(line)
@@ -219,7 +246,7 @@ def print_rows(samples: Path) -> None:
                 own_time, other_time = map(statistics.median, zip(*pairs, strict=True))
                 ratio = statistics.median(own / other for own, other in pairs)
                 cells.append(f"{own_time:.2f} / {other_time:.2f} = {ratio:.2f}")
-            print("|", " | ".join(cells), f"| {max(own[2] for own in ours) / 1e6:.0f} |", flush=True)
+            yield f"| {' | '.join(cells)} | {max(own[2] for own in ours) / 1e6:.0f} |"
 
 
 def main() -> None:
@@ -228,17 +255,19 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--sections", nargs="+", choices=sections, default=sections)
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
+    parser.add_argument("--write", action="store_true", help="replace the table of benchmarks/README.md with the rows")
     options = parser.parse_args()
 
-    print("| Task | Peer | CPU time, s: State / peer | Wall time, s | State's temporary memory, MB |")
-    print("|---|---|---|---|---|")
+    lines = ["| Task | Peer | CPU time, s: State / peer | Wall time, s | State's temporary memory, MB |"]
+    lines.append("|---|---|---|---|---|")
+    print(*lines, sep="\n")
     for section in options.sections:
         for name in options.workloads:
             with tempfile.TemporaryDirectory() as directory:
                 folder = Path(directory)
                 arguments = (name, folder, options.rounds)
                 if section == "storage":
-                    measure_storage(Workload(name, folder), [OURS, "DCP", "torch"], options.rounds)
+                    measure_storage(Workload(name, folder), [OURS, "DCP", "torch", PLAIN_WRITE], options.rounds)
                 elif section == "fsdp2":
                     torch.multiprocessing.spawn(measure_sharded_storage, args=arguments, nprocs=2)
                 else:
@@ -246,7 +275,11 @@ def main() -> None:
                         raylaunch.run(
                             measure_snapshots, args=arguments, num_workers=1, isolation="process", max_restarts=-1
                         )
-                print_rows(folder / "samples")
+                rows = list(table_rows(folder / "samples"))
+            print(*rows, sep="\n", flush=True)
+            lines += rows
+    if options.write:
+        write_between(Path(__file__).with_name("README.md"), "storage", "\n".join(lines))
 
 
 if __name__ == "__main__":
