@@ -126,7 +126,7 @@ class CoordinatorActor:
         #: Set once the state is up to date, after the actor's start or restart.
         self._state_ready = asyncio.Event()
         self._heartbeats = HeartbeatMonitor(timeouts)
-        #: The number of nodes with bundles at the last poll.
+        #: The number of nodes with bundles at the last poll, or of the nodes that send heartbeats if that is larger.
         self._node_count = 0
         self._reachability = Reachability()
         #: Set while a rendezvous waits for `NodesProbed`, so that the next poll begins at once.
@@ -185,15 +185,18 @@ class CoordinatorActor:
     async def heartbeat(self, node: str, workers: list[int]) -> HeartbeatReply:
         """Record that a node and the given workers are alive. The node's agent calls this method periodically."""
         self._heartbeats.record(node, workers, time.monotonic())
+        # Until the next poll, the shortest interval would flood an actor that has just started or restarted.
+        self._node_count = max(self._node_count, len(self._heartbeats.last_seen))
+        interval = self._heartbeats.interval(self._node_count)
         if not self._state_ready.is_set():
-            return HeartbeatReply(interval=self._heartbeats.interval(nodes=0), ended=())
+            return HeartbeatReply(interval=interval, ended=())
 
         replaced_ids = []
         for worker_id in workers:
             worker = self._machine.cluster.workers.get(worker_id)
             if worker is None or worker.state is WorkerState.DYING:
                 replaced_ids.append(worker_id)
-        return HeartbeatReply(interval=self._heartbeats.interval(self._node_count), ended=tuple(replaced_ids))
+        return HeartbeatReply(interval=interval, ended=tuple(replaced_ids))
 
     async def is_current(self, generation: int) -> bool:
         """Return whether a generation is live and may commit a checkpoint. Blocks until the state is restored."""
@@ -242,18 +245,19 @@ class CoordinatorActor:
         await asyncio.Event().wait()
 
     async def next_silent(self) -> list[Event]:
-        """Long-poll for workers that have missed heartbeats, and for unreachable nodes.
+        """Wait until the next poll is due, and return the missed heartbeats and the unreachable nodes, if any.
 
         Nodes are probed if their heartbeat is overdue, if none of their workers has started, if an incident suspects
         them, or if a rendezvous waits for a probe. They are reported at every poll while they don't answer.
+
+        Each poll takes a call of its own, which waits in the same queue as the heartbeats. So if that queue is long,
+        the poll is late too, and `HeartbeatMonitor` leaves out the delay.
         """
         await self._state_ready.wait()
-        while True:
-            if await result_within(self._probe_needed.wait(), self._heartbeats.poll_interval(self._node_count)):
-                await asyncio.sleep(PROBE_DELAY)
-            self._probe_needed.clear()
-            if events := await self._poll_liveness():
-                return events
+        if await result_within(self._probe_needed.wait(), self._heartbeats.poll_interval(self._node_count)):
+            await asyncio.sleep(PROBE_DELAY)
+        self._probe_needed.clear()
+        return await self._poll_liveness()
 
     async def _poll_liveness(self) -> list[Event]:
         machine = self._machine

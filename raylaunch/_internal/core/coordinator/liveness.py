@@ -35,6 +35,10 @@ SECONDS_PER_NODE = 0.0075
 MIN_INTERVAL = 1.0
 #: A node that accepts connections is reported once its heartbeat has been overdue for this many seconds.
 SILENT_NODE_SECONDS = 10.0
+#: The connect timeout in seconds. A node's kernel accepts connections even if all its processes are busy.
+CONNECT_TIMEOUT = 0.5
+#: How long `Reachability.check` may wait for connections, in seconds.
+LONGEST_PROBE_SECONDS = 2 * CONNECT_TIMEOUT
 #: Workers in these states send no heartbeats.
 _WITHOUT_HEARTBEATS = frozenset({WorkerState.STARTING, WorkerState.DYING})
 
@@ -47,7 +51,8 @@ class HeartbeatMonitor:
         self._thresholds = (self._shortest_timeout, timeouts.unresponsive)
         #: For each worker, the seconds for which its node has sent heartbeats without that worker.
         self._silent_seconds: dict[int, float] = {}
-        #: The time of the last heartbeat from each node on which a worker's process may exist.
+        #: The time of the last heartbeat from each node on which a worker's process may exist. The delays of later
+        #: polls are added to that time.
         self.last_seen: dict[str, float] = {}
         self._polled_at = math.inf
 
@@ -69,18 +74,17 @@ class HeartbeatMonitor:
         """Return the workers whose silence has newly exceeded `silent_worker_seconds` or `timeouts.unresponsive`.
 
         A worker's silence doesn't count while its whole node is silent, because an outage has a limit of its own.
-        """
-        elapsed = max(0.0, now - self._polled_at)
-        self._polled_at = now
-        # If this process was suspended, for example by `docker pause`, the nodes may have been suspended too.
-        was_suspended = elapsed > self._shortest_timeout / 2
-        if was_suspended:
-            self.last_seen = {}
-            elapsed = 0.0
 
+        The time by which this poll is late counts against no worker and no node. The driver or the coordinator was
+        busy or suspended then, so heartbeats may be waiting in Ray's queue.
+        """
         # A node is tracked until the exit of its workers is confirmed. A starting worker has no node yet.
         nodes = {worker.node for worker in workers.values() if worker.node}
-        self.last_seen = {node: self.last_seen.get(node, now) for node in nodes}
+        elapsed = max(0.0, now - self._polled_at)
+        self._polled_at = now
+        own_delay = max(0.0, elapsed - self.poll_interval(len(nodes)) - LONGEST_PROBE_SECONDS)
+        elapsed -= own_delay
+        self.last_seen = {node: min(now, self.last_seen.get(node, now) + own_delay) for node in nodes}
         cutoff = now - 2 * self.interval(len(nodes))
 
         earlier_seconds = self._silent_seconds
@@ -97,9 +101,6 @@ class HeartbeatMonitor:
                 silent_workers.append(HeartbeatMissed(worker=worker_id, silent=seconds))
         return silent_workers
 
-
-#: The connect timeout in seconds. A node's kernel accepts connections even if all its processes are busy.
-CONNECT_TIMEOUT = 0.5
 
 #: The maximum number of attempts at the first connection to a node. The network may be down briefly.
 CONNECT_ATTEMPTS = 10
@@ -118,7 +119,6 @@ def raylet_addresses() -> dict[str, Address]:
 def connect(addresses: Sequence[Address]) -> list[int]:
     """Try a TCP connection to each address, concurrently. Return an errno for each address, which is 0 on success."""
     errors = [errno.ETIMEDOUT] * len(addresses)
-    deadline = Deadline(CONNECT_TIMEOUT)
     with contextlib.ExitStack() as stack:
         poller = select.poll()
         pending_by_fd = {}
@@ -133,6 +133,8 @@ def connect(addresses: Sequence[Address]) -> list[int]:
             else:
                 errors[index] = error
 
+        # A busy process may need seconds to open a thousand sockets, and the last one must get the whole timeout too.
+        deadline = Deadline(CONNECT_TIMEOUT)
         while pending_by_fd:
             # Poll even after the deadline, because a connection may have completed while this process wasn't running.
             poll_events = poller.poll(deadline.remaining * 1000)
@@ -160,7 +162,7 @@ class Reachability:
     def check(self, overdue_seconds: Mapping[str, float], suspects: Collection[str]) -> list[NodeUnreachable]:
         """Probe the nodes that are overdue or suspect, and return the nodes that don't answer.
 
-        This also makes a first connection to each new node. It blocks for at most twice `CONNECT_TIMEOUT`.
+        This also makes a first connection to each new node. It waits for at most `LONGEST_PROBE_SECONDS`.
 
         Args:
             overdue_seconds: How long ago the heartbeat of each node was due. A negative value means that it isn't due.
@@ -176,9 +178,10 @@ class Reachability:
         started_at = time.monotonic()
         errors = connect([self._addresses[node] for node in probed_nodes])
         error_by_node = dict(zip(probed_nodes, errors, strict=True))
+        now = time.monotonic()
+        started_at = max(started_at, now - CONNECT_TIMEOUT)  # If the probe took longer, this process was slow.
         self._failed_at = {node: self._failed_at.get(node, started_at) for node in probed_nodes if error_by_node[node]}
 
-        now = time.monotonic()
         unreachable_nodes = [
             NodeUnreachable(node=node, seconds=now - failed_at, refused=error_by_node[node] == errno.ECONNREFUSED)
             for node, failed_at in self._failed_at.items()

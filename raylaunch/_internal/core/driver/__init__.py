@@ -17,6 +17,7 @@ Read these modules first, in this order:
 The remaining modules can be read in any order:
 
     coordinator_link.py   calls the coordinator, and restores its state if Ray has restarted it
+    replies.py            waits for the reply of the coordinator or of an agent
     other_version.py      asks a node for its version of raylaunch if an actor can't start there
     demand.py             estimates what the waiting requests of other jobs need from the run
     outcome.py            turns the outcome of a run into a result or an exception

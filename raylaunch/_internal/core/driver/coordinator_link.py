@@ -26,6 +26,7 @@ from raylaunch._internal.core.coordinator.actor import ReplayRequest
 from raylaunch._internal.core.coordinator.liveness import connect
 from raylaunch._internal.core.coordinator.machine import Decision
 from raylaunch._internal.core.driver.other_version import blame_other_version
+from raylaunch._internal.core.driver.replies import reply_within
 from raylaunch._internal.core.node.ray_errors import ending_from
 from raylaunch._internal.core.protocol.events import Event
 from raylaunch._internal.core.system.background import result_within
@@ -45,8 +46,8 @@ MAX_HANGS = 4
 HEALTHY_SECONDS = 60.0
 #: When the history grows beyond this many events, it is replaced by a backup of the coordinator's state.
 MAX_HISTORY_EVENTS = 20_000
-#: How many events are replayed in one call. The coordinator must be able to serve heartbeats between the calls.
-REPLAY_BATCH_SIZE = 2000
+#: The most events in one call. The coordinator must reply in time, and serve heartbeats between the calls.
+MAX_BATCH_SIZE = 2000
 
 
 class _StateBackup(NamedTuple):
@@ -181,13 +182,12 @@ class CoordinatorLink:
         """Bring a restarted coordinator, which has handled `handled_count` events, up to `target_count` events."""
         backup = self._backup
         if handled_count < backup.event_count:
-            reference = self._actor.restore.remote(backup.event_count, backup.state)
-            await asyncio.wait_for(asyncio.wrap_future(reference.future()), REPLY_TIMEOUT)
+            await reply_within(self._actor.restore.remote(backup.event_count, backup.state), REPLY_TIMEOUT)
 
         events = self._history[: target_count - backup.event_count]
         first_missing_index = max(0, handled_count - backup.event_count)
-        for index in range(first_missing_index, len(events), REPLAY_BATCH_SIZE):
-            batch = events[index : index + REPLAY_BATCH_SIZE]
+        for index in range(first_missing_index, len(events), MAX_BATCH_SIZE):
+            batch = events[index : index + MAX_BATCH_SIZE]
             await self._send_events(backup.event_count + index + 1, batch, replay=True)
 
     async def _send_events(
@@ -195,7 +195,7 @@ class CoordinatorLink:
     ) -> list[Decision | None] | ReplayRequest:
         """Call the coordinator once, with a timeout. `first_number` is the sequence number of `events[0]`."""
         reference = self._actor.handle.remote(first_number, pickle.dumps(events), replay=replay)
-        answer = await asyncio.wait_for(asyncio.wrap_future(reference.future()), REPLY_TIMEOUT)
+        answer = await reply_within(reference, REPLY_TIMEOUT)
         decisions: list[Decision | None] | ReplayRequest = pickle.loads(answer)  # noqa: S301 - the coordinator is trusted
         return decisions
 

@@ -5,8 +5,8 @@ following cycle until the coordinator reaches the phase DONE:
 
 1. Events arrive from node agents, from timers, from the user, and from a task that polls the cluster. `post` stamps
    each event with the current time and appends it to the inbox.
-2. `_handle_inbox` takes all events from the inbox, numbers them, and writes them to the journal. The journal is written
-   first so that it also contains an event that crashes the coordinator.
+2. `_handle_inbox` takes the oldest events from the inbox, numbers them, and writes them to the journal. The journal is
+   written first so that it also contains an event that crashes the coordinator.
 3. The coordinator receives the events in one call (see `coordinator_link.py`), and returns its decisions. A decision
    contains the next phase and a list of commands. The decisions are written to the journal too.
 4. The `Executor` starts to execute the commands. The loop doesn't wait for their results, which arrive as new events in
@@ -46,7 +46,7 @@ from raylaunch._internal.core.driver import placement, private_ray
 from raylaunch._internal.core.driver.caller import Caller
 from raylaunch._internal.core.driver.console import Console
 from raylaunch._internal.core.driver.console_logging import announcing_wait
-from raylaunch._internal.core.driver.coordinator_link import CoordinatorLink
+from raylaunch._internal.core.driver.coordinator_link import MAX_BATCH_SIZE, CoordinatorLink
 from raylaunch._internal.core.driver.executor import Executor
 from raylaunch._internal.core.driver.hooks import Driver, driver_functions
 from raylaunch._internal.core.driver.nodes import DELETION_TIMEOUT, EXCEPTION_TIMEOUT
@@ -432,8 +432,10 @@ class DriverLoop:
         self._wakeup.set()
 
     async def _handle_inbox(self) -> None:
-        batch = self._inbox
-        self._inbox = []
+        batch = self._inbox[:MAX_BATCH_SIZE]
+        self._inbox = self._inbox[MAX_BATCH_SIZE:]
+        if self._inbox:
+            self._wakeup.set()
         first_number = self._link.next_event_number
         self._journal.record(first_number, batch)
         decisions = await self._link.decide(batch)

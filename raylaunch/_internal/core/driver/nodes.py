@@ -30,6 +30,7 @@ from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.coordinator.liveness import Address, connect, raylet_addresses
 from raylaunch._internal.core.driver.console import Console
 from raylaunch._internal.core.driver.other_version import blame_other_version
+from raylaunch._internal.core.driver.replies import reply_within
 from raylaunch._internal.core.node.agent import NodeAgent
 from raylaunch._internal.core.node.processes import KILL_TIMEOUT
 from raylaunch._internal.core.node.ray_errors import AGENT_LOST, RefusedError, ending_of_agent
@@ -83,7 +84,9 @@ class NodeLink:
     unacknowledged: dict[int, CommandBatch] = field(default_factory=dict)
     #: When the driver began to wait for the next acknowledgment.
     waiting_since: float = 0.0
-    #: When the node was last found unreachable during such a wait.
+    #: How many checks in a row the agent has left unanswered.
+    unanswered_checks: int = 0
+    #: When the node was last found unreachable while the driver waited for an acknowledgment.
     unreachable_at: float = -math.inf
     #: When the connection is tested after an outage of the node, or None if no test is due.
     test_at: Deadline | None = None
@@ -362,6 +365,7 @@ class Nodes:
     def _acknowledge(self, link: NodeLink, last_applied: int) -> None:
         """Record that the agent is alive, and has applied all batches up to this number."""
         link.has_replied = True
+        link.unanswered_checks = 0
         link.waiting_since = time.monotonic()
         link.unacknowledged = {number: batch for number, batch in link.unacknowledged.items() if number > last_applied}
 
@@ -382,8 +386,7 @@ class Nodes:
     async def _check_agent(self, link: NodeLink) -> None:
         """Resend the batches that an agent has missed. Declare the agent lost if it hangs on a reachable node."""
         try:
-            answer = asyncio.wrap_future(link.actor.last_applied.remote().future())
-            last_applied = await asyncio.wait_for(answer, ACK_TIMEOUT)
+            last_applied = await reply_within(link.actor.last_applied.remote(), ACK_TIMEOUT)
             self._acknowledge(link, last_applied)
             _resend(link)
         except ray.exceptions.RayError:
@@ -393,7 +396,10 @@ class Nodes:
                 link.unreachable_at = time.monotonic()
             # An agent may hold snapshots, so it must outlast a cut of any length, and TCP's pause after that cut.
             silent_since = max(link.waiting_since, link.unreachable_at + MAX_RETRANSMISSION_SECONDS)
-            if time.monotonic() - silent_since > self._config.spec.lease_seconds:
+            # The clock alone would include the time in which the driver was too busy to ask.
+            link.unanswered_checks += 1
+            watched_seconds = ACK_TIMEOUT + link.unanswered_checks * (POLL_INTERVAL + ACK_TIMEOUT)
+            if min(time.monotonic() - silent_since, watched_seconds) > self._config.spec.lease_seconds:
                 logger.warning("the agent on node %s doesn't answer; starting another", self.name_of(link.node))
                 self._declare_lost(link, AGENT_LOST)
 

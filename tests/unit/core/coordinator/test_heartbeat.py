@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+from unittest import mock
+
 import pytest
 
+from raylaunch._internal.core.coordinator import actor
 from raylaunch._internal.core.coordinator.cluster_state import Bundle, Group, Slot, Worker, WorkerState
-from raylaunch._internal.core.coordinator.liveness import HeartbeatMonitor
+from raylaunch._internal.core.coordinator.liveness import SILENT_NODE_SECONDS, HeartbeatMonitor
 from raylaunch._internal.options.timeouts import Timeouts
 
 
@@ -50,7 +54,33 @@ def test_a_pause_of_the_whole_run_costs_nothing():
     node = Node()
     node.now += 1000
     assert node.pass_time(1, alive=None) == []
-    assert node.monitor.last_seen == {"a": node.now}
+    assert node.now - node.monitor.last_seen["a"] <= 1.5  # This is the longest time between two punctual polls.
+
+
+@pytest.mark.parametrize("delay", [5, 14, 60])
+def test_late_polls_find_only_a_node_that_stays_silent(delay: int):
+    """A busy coordinator may poll twice before it reads a heartbeat that is waiting in Ray's queue."""
+    node = Node()
+
+    def silence_after_late_polls(polls: int) -> float:
+        for _ in range(polls):
+            node.now += delay
+            assert node.pass_time(1, alive=None) == []
+        return node.now - node.monitor.last_seen["a"]
+
+    assert silence_after_late_polls(2) < SILENT_NODE_SECONDS
+    assert silence_after_late_polls(6) > SILENT_NODE_SECONDS + node.monitor.interval(1)
+
+
+def test_many_nodes_dont_flood_a_coordinator_that_has_no_state_yet(monkeypatch):
+    monkeypatch.setattr(actor, "gc", mock.Mock())
+    coordinator = actor.CoordinatorActor("run", Timeouts(), driver_pid=0, owns_job=True, identity=b"")
+
+    async def last_interval() -> float:
+        replies = [await coordinator.heartbeat(f"node{number}", []) for number in range(1000)]
+        return replies[-1].interval
+
+    assert asyncio.run(last_interval()) == pytest.approx(7.5)
 
 
 def test_killed_workers_are_not_missed_but_their_node_is():

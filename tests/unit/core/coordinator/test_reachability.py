@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import socket
+from types import SimpleNamespace
 
 import pytest
 
@@ -24,6 +26,24 @@ def test_only_a_reachable_node_can_be_lost(monkeypatch, host: str):
     assert (first.node, first.refused) == ("a", True)
     (later,) = nodes.check({}, ["a"])
     assert later.seconds > first.seconds >= 0
+
+
+def test_a_slow_probe_doesnt_lengthen_an_outage(monkeypatch):
+    clock = SimpleNamespace(now=0.0)
+    errors = [0]
+
+    def slow_connect(addresses):
+        clock.now += 20
+        return errors * len(addresses)
+
+    monkeypatch.setattr(liveness, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(liveness, "connect", slow_connect)
+    monkeypatch.setattr(liveness, "raylet_addresses", lambda: {"a": ("127.0.0.1", 0)})
+    nodes = Reachability()
+    assert nodes.check({"a": -1}, []) == []
+    errors[0] = errno.ETIMEDOUT
+    (event,) = nodes.check({"a": -1}, ["a"])
+    assert event.seconds == liveness.CONNECT_TIMEOUT
 
 
 def test_a_node_unreachable_at_first_is_known_later(monkeypatch):
