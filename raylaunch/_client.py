@@ -43,7 +43,7 @@ from raylaunch._internal.core.system.timer import calling_if_slow
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import check_integer, refuse_other_accelerators, require_linux
 from raylaunch._internal.options.run_options import Options
-from raylaunch._internal.options.splits import CustomSplit
+from raylaunch._internal.options.splits import CustomSplit, as_split
 from raylaunch._internal.options.timeouts import DEFAULT_SAVE_SECONDS
 
 if TYPE_CHECKING:
@@ -54,6 +54,7 @@ __all__ = [
     "STEPS_LIMIT",
     "CustomSplit",
     "StateAction",
+    "as_split",
     "calling_if_slow",
     "check_integer",
     "free_memory",
@@ -349,6 +350,10 @@ class ResumableShard:
         method.
         """
         return int(current.shards.ask_splitter("omitted_count", key))
+
+    def id_problem(self) -> str:
+        """Describe how a pair `(dataset, function)` fails to keep the ids of a few rows, or return an empty text."""
+        return str(current.shards.ask_splitter("id_problem", self.name, self.id_column))
 
     def id_type(self) -> Any:
         """Return the type of the id column, or None if the column is missing. Ray Data may have to read a block."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import os
 from collections.abc import Callable
@@ -32,7 +33,8 @@ class TorchTrainer(ray.train.torch.TorchTrainer):  # type: ignore[misc]
 
     The arguments, the functions in a worker, the checkpoints in storage and the result are Ray Train's. So either
     trainer continues a run that the other trainer has begun, given the same `storage_path` and `name`.
-    docs/how-to/migrate.md lists the settings that are refused, and the differences.
+    docs/how-to/migrate.md lists the settings that are refused, and the differences. A value of `datasets` may also be
+    a pair `(dataset, function)`, as in `raylaunch.run`.
 
     Example:
         Train on 16 GPUs, and continue from the last reported checkpoint after up to three failures::
@@ -102,7 +104,7 @@ class TorchTrainer(ray.train.torch.TorchTrainer):  # type: ignore[misc]
             RunStoppedError: The run was stopped with `raylaunch stop`.
         """
         if self.scaling_config.num_workers == 0:
-            return super().fit()
+            return self._fit_locally()
         _settings.refuse_unsupported(self, other_arguments={})  # The program may have changed a configuration.
         _settings.warn_of_variables()
         run_id = options.pop("run_id", None) or _settings.new_run_id(self.run_config.name)
@@ -143,13 +145,22 @@ class TorchTrainer(ray.train.torch.TorchTrainer):  # type: ignore[misc]
         result.return_value = values[0]
         return result
 
+    def _fit_locally(self) -> Result:
+        """Run Ray's own trainer, which doesn't know the pairs `(dataset, function)`."""
+        splits = {name: self._describe_split(name) for name in self.datasets}
+        trainer = copy.copy(self)
+        trainer.datasets = {name: split.transformed(split.dataset) for name, split in splits.items()}
+        return ray.train.torch.TorchTrainer.fit(trainer)
+
     def _describe_split(self, name: str) -> client.CustomSplit:
-        source = self.datasets[name]
+        value = self.datasets[name]
+        source = client.as_split(value() if callable(value) else value)
         config = self.data_config
         data_context = ray.data.DataContext.get_current()
         has_rays_method = type(config).configure is DataConfig.configure
         return client.CustomSplit(
-            dataset=source() if callable(source) else source,
+            dataset=source.dataset() if callable(source.dataset) else source.dataset,
+            transform=source.transform,
             split=functools.partial(
                 _ray_train_private.split_dataset, name=name, data_config=config, data_context=data_context
             ),

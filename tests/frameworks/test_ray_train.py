@@ -226,7 +226,8 @@ def test_a_subclass_of_the_data_config_splits_the_datasets(fit):
 
 
 @pytest.mark.nightly
-def test_a_shard_resumes_at_the_right_row_inside_the_function(fit):
+@pytest.mark.parametrize("is_pair", [False, True])
+def test_a_shard_resumes_at_the_right_row_inside_the_function(fit, is_pair):
     import ray.data
     import ray.train
 
@@ -240,8 +241,35 @@ def test_a_shard_resumes_at_the_right_row_inside_the_function(fit):
                         os.kill(os.getpid(), signal.SIGKILL)
         return sorted(state["rows"])
 
-    result = fit(OURS, train, datasets={"train": ray.data.range(41)}, num_workers=1, max_failures=1)
+    source = (ray.data.range(41), lambda rows: rows.map(lambda row: row)) if is_pair else ray.data.range(41)
+    result = fit(OURS, train, datasets={"train": source}, num_workers=1, max_failures=1)
     assert result.return_value == list(range(41))
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("num_workers", [0, 1])
+def test_the_function_of_a_pair_applies_to_every_kind_of_dataset(fit, tmp_path, num_workers):
+    import ray.data
+    import ray.train
+
+    def negate(rows):
+        return rows.map(lambda row: {"id": -row["id"]})
+
+    datasets = {
+        "split": (ray.data.range(4), negate),
+        "whole": (lambda: ray.data.range(4), negate),
+        "returned": lambda: (ray.data.range(4), negate),
+    }
+    names = list(datasets)
+
+    def read():
+        for name in names:
+            ids = sorted(int(row["id"]) for row in ray.train.get_dataset_shard(name).iter_rows())
+            (tmp_path / name).write_text(str(ids))
+
+    config = ray.train.DataConfig(datasets_to_split=["split"])
+    fit(OURS, read, datasets=datasets, dataset_config=config, num_workers=num_workers)
+    assert [(tmp_path / name).read_text() for name in names] == ["[-3, -2, -1, 0]"] * 3
 
 
 @pytest.mark.nightly

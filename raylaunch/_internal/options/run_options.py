@@ -68,12 +68,18 @@ def _check_datasets(name: str, datasets: Any) -> None:
         raise ConfigError(f"{name}: must map names to Ray Data's datasets, such as {{'train': dataset}}")
     ray_data = sys.modules.get("ray.data")  # If Ray Data hasn't been imported, no value can be a Dataset.
     for key, source in datasets.items():
-        dataset = as_split(source).dataset
-        if ray_data is None or not isinstance(dataset, ray_data.Dataset):
-            raise ConfigError(
-                f"{name}[{key!r}]: must be a ray.data.Dataset, but is a {type(dataset).__name__}; pass other data in"
-                " args"
-            )
+        split = as_split(source)
+        if ray_data is not None and isinstance(split.dataset, ray_data.Dataset):
+            continue
+        found = f"is a {type(split.dataset).__name__}"
+        if split.transform is not None:
+            found = f"the pair's first item {found}"
+        elif isinstance(split.dataset, tuple):
+            found += f" of ({', '.join(type(item).__name__ for item in split.dataset[:5])})"
+        raise ConfigError(
+            f"{name}[{key!r}]: must be a ray.data.Dataset or a tuple (dataset, function), but {found}; pass other data"
+            " in args"
+        )
 
 
 def _check_runtime_env(name: str, value: Any) -> None:

@@ -23,17 +23,26 @@ class CustomSplit:
             rank. An actor on the driver's node calls the function for each generation.
         is_streaming: Whether `split` returns the result of `streaming_split(..., equal=True)`, and reads no data. Only
             such a split is prepared together with the spares, and can be passed to `State.loader`.
+        transform: The function of a pair `(dataset, function)`, whose result is split instead of `dataset`. A resumed
+            epoch omits its trained rows before this function's steps.
     """
 
     dataset: Any
     split: Callable[[Any, list[str]], list[Any]]
     is_streaming: bool = False
+    transform: Callable[[Any], Any] | None = None
+
+    def transformed(self, rows: Any) -> Any:
+        """Return the dataset to split, given `dataset` or a part of it."""
+        return rows if self.transform is None else self.transform(rows)
 
 
 def as_split(source: Any) -> CustomSplit:
     """Return the split for a value of `datasets`."""
     if isinstance(source, CustomSplit):
         return source
+    if isinstance(source, tuple) and len(source) == 2 and callable(source[1]):
+        return CustomSplit(dataset=source[0], split=_split_evenly, is_streaming=True, transform=source[1])
     return CustomSplit(dataset=source, split=_split_evenly, is_streaming=True)
 
 

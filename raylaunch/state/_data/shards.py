@@ -22,6 +22,7 @@ import torch
 from pyroaring import BitMap64
 
 from raylaunch._client import ResumableShard
+from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._data.discarding import Discarding
 from raylaunch.state._data.row_ids import ID_ADVICE, batches_with_ids
@@ -89,6 +90,14 @@ class ShardSource:
     def restore(self, saved: LoaderPosition | None) -> None:
         if len(set(self._peers.gather((self._shard.name, self.order)))) > 1:
             raise StateError("the ranks' loaders differ. Give state.loader the same arguments on all ranks")
+        # A restart doesn't wait for this check again, but a new job may have another function.
+        is_first_start = saved is None or get_context().generation == 1
+        if is_first_start and (problem := self._shard.id_problem()):
+            raise StateError(
+                f"id_column={self._shard.id_column!r}: in datasets[{self._shard.name!r}], {problem}. A resume omits the"
+                " trained rows before that function, so each row must enter and leave it with the same id. Keep the"
+                " column in every step of the function, and apply any step that makes the ids to the dataset instead"
+            )
         if saved is not None:
             self.position = replace(saved, order=self.order)
             if saved.items and self._peers.rank == 0:

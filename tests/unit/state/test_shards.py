@@ -35,6 +35,9 @@ class ListShard:
         own_ids = ids[: len(ids) // self._world_size]
         return ({"id": part} for part in own_ids.split(batch_size) if len(part) == batch_size or not drop_last)
 
+    def id_problem(self):
+        return ""
+
     def omit(self, ids):
         from pyroaring import BitMap64
 

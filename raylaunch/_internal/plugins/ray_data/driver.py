@@ -27,6 +27,7 @@ from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.run_spec import plain
 from raylaunch._internal.options.splits import as_split
 from raylaunch._internal.plugins.ray_data.splitter import Splitter
+from raylaunch._internal.plugins.ray_data.transforms import check_function
 
 #: How long a splitter stays alive after the command to kill the ranks, in seconds. Without this delay, a rank might
 #: report the splitter's death as its own failure. The value is an estimate, not a measurement.
@@ -57,12 +58,15 @@ class SplitterManager:
         """Keep the datasets in Ray's object store until the run finishes. This runs in the user's thread.
 
         Raises:
-            ConfigError: A dataset or one of its transformations can't be pickled.
+            ConfigError: A dataset or one of its transformations can't be pickled, or a pair's function is unusable.
         """
         if not datasets:
             return
+        splits = {plain(name): as_split(source) for name, source in datasets.items()}
+        for name, source in splits.items():
+            check_function(name, source)
         try:
-            self._datasets = ray.put({plain(name): as_split(source) for name, source in datasets.items()})
+            self._datasets = ray.put(splits)
         except (TypeError, pickle.PicklingError) as error:
             raise ConfigError(f"datasets: can't be pickled, with the functions that transform them: {error}") from error
 

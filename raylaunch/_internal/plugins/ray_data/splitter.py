@@ -7,7 +7,8 @@ iterate. So a splitter can be prepared before its generation exists.
 
 An epoch that resumes needs a *remainder*: a second split, which omits the rows that have been trained. The ids of these
 rows are unknown until a rank has loaded its state. The remainder can be prepared nevertheless, because its filter asks
-the splitter for the ids only when the first block arrives.
+the splitter for the ids only when the first block arrives. For a pair `(dataset, function)`, the filter comes before
+the function's steps.
 
 Ray Data's tasks import this module, so its imports must be cheap.
 """
@@ -25,6 +26,7 @@ from typing import Any
 import ray
 
 from raylaunch._internal.options.splits import CustomSplit
+from raylaunch._internal.plugins.ray_data.transforms import find_id_problem
 from raylaunch._internal.private_apis import ray_private
 
 
@@ -50,6 +52,8 @@ class Splitter:
         #: The remainders by their keys, and the key of each dataset's unused remainder.
         self._remainders: dict[str, _Remainder] = {}
         self._prepared_keys: dict[str, str] = {}
+        #: The results of `find_id_problem` by dataset and column. Every rank asks for them.
+        self._id_problems: dict[tuple[str, str], str] = {}
 
     # -- calls from the driver -----------------------------------------------------------------------------------------
 
@@ -65,7 +69,7 @@ class Splitter:
             self._prepared_keys[name] = self._add_remainder(name)
         for name, source in self._datasets.items():
             if source.is_streaming and name not in self._shards:
-                self._shards[name] = source.split(source.dataset, nodes)
+                self._shards[name] = source.split(source.transformed(source.dataset), nodes)
 
     def split(self, nodes: list[str]) -> tuple[Any, dict[str, list[Any]], set[str]]:
         """Return this actor's handle, the shards by dataset and rank, and the datasets that can have a remainder.
@@ -75,7 +79,7 @@ class Splitter:
         self.prepare(nodes, claimed_names=())
         for name, source in self._datasets.items():
             if name not in self._shards:
-                self._shards[name] = source.split(source.dataset, nodes)
+                self._shards[name] = source.split(source.transformed(source.dataset), nodes)
         return self._handle, self._shards, {name for name, source in self._datasets.items() if source.is_streaming}
 
     def claimed_names(self) -> set[str]:
@@ -89,6 +93,11 @@ class Splitter:
 
     def claim(self, name: str) -> None:
         self._claimed_names.add(name)
+
+    def id_problem(self, name: str, id_column: str) -> str:
+        if (name, id_column) not in self._id_problems:
+            self._id_problems[name, id_column] = find_id_problem(self._datasets[name], id_column)
+        return self._id_problems[name, id_column]
 
     def column_types(self, name: str) -> dict[str, Any]:
         schema = self._datasets[name].dataset.schema()
@@ -127,7 +136,7 @@ class Splitter:
             num_cpus=0,
             compute=TaskPoolStrategy(size=len(self._nodes)),
         )
-        self._remainders[key] = _Remainder(shards=source.split(dataset, self._nodes))
+        self._remainders[key] = _Remainder(shards=source.split(source.transformed(dataset), self._nodes))
         return key
 
 

@@ -35,7 +35,8 @@ READ_TASK_CPUS = 1.0
 
 def warn_if_no_cpu_remains(spec: RunSpec, datasets: Mapping[str, Any], caller_cpus: float) -> None:
     """Warn if the workers could take the CPUs that Ray Data needs for `datasets`."""
-    needs_cpus = any(type(as_split(source).dataset).__name__ != "MaterializedDataset" for source in datasets.values())
+    splits = map(as_split, datasets.values())
+    needs_cpus = any(split.transform or type(split.dataset).__name__ != "MaterializedDataset" for split in splits)
     # A run in a Ray Tune trial claims the trial's bundles, so using fewer workers wouldn't free any CPUs.
     if not needs_cpus or spec.claimed_bundles:
         return
