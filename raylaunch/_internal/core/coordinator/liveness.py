@@ -82,7 +82,8 @@ class HeartbeatMonitor:
         nodes = {worker.node for worker in workers.values() if worker.node}
         elapsed = max(0.0, now - self._polled_at)
         self._polled_at = now
-        own_delay = max(0.0, elapsed - self.poll_interval(len(nodes)) - LONGEST_PROBE_SECONDS)
+        punctual_seconds = min(self.poll_interval(len(nodes)) + LONGEST_PROBE_SECONDS, self._shortest_timeout / 2)
+        own_delay = max(0.0, elapsed - punctual_seconds)
         elapsed -= own_delay
         self.last_seen = {node: min(now, self.last_seen.get(node, now) + own_delay) for node in nodes}
         cutoff = now - 2 * self.interval(len(nodes))

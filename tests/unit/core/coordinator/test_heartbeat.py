@@ -72,6 +72,14 @@ def test_late_polls_find_only_a_node_that_stays_silent(delay: int):
     assert silence_after_late_polls(6) > SILENT_NODE_SECONDS + node.monitor.interval(1)
 
 
+def test_a_late_poll_doesnt_use_up_even_a_short_timeout():
+    node = Node()
+    monitor = HeartbeatMonitor(Timeouts(unresponsive=2))
+    monitor.poll_silent_workers(node.workers, 0.0)
+    monitor.record("a", [1, 2], 10.0)
+    assert monitor.poll_silent_workers(node.workers, 10.0) == []
+
+
 def test_many_nodes_dont_flood_a_coordinator_that_has_no_state_yet(monkeypatch):
     monkeypatch.setattr(actor, "gc", mock.Mock())
     coordinator = actor.CoordinatorActor("run", Timeouts(), driver_pid=0, owns_job=True, identity=b"")
