@@ -559,6 +559,8 @@ class CheckpointStore:
         """Return the message for a storage error, with setup advice if a remote path hasn't worked yet."""
         self._record_failure(error)
         problem = f"rank {self.peers.rank} can't use {self.path}: {self._describe_error(error)}"
+        if isinstance(error, NotADirectoryError):
+            return f"{problem}. The path must be a directory for State's own checkpoints, and not a file"
         advice = "The bucket must exist, and each rank needs credentials: from its node, or in the driver's variables"
         has_worked = self._is_path_verified or (is_outage(error) and not self._is_new_run)
         return problem if self._files.is_local or has_worked else f"{problem}. {advice}"

@@ -638,4 +638,4 @@ def _raise_unsupported_type(key: str, value: Any, advice: str | None) -> NoRetur
         "Keep it outside the entries. Or give your own class, or the class that holds this object, the methods"
         " state_dict and load_state_dict"
     )
-    raise StateError(f"{key} is a {type(value).__name__}, which State can't restore in place. {advice}")
+    raise StateError(f"{key} has the type {type(value).__name__}, which State can't restore in place. {advice}")

@@ -69,17 +69,19 @@ def test_first_step_replaces_the_counted_steps(tmp_path):
     assert [(epoch, step) for epoch, step, _ in trained] == [(4, 100), (4, 101), (4, 102)]
 
 
-def test_a_program_that_keeps_its_own_checkpoints_continues_from_the_later_one(tmp_path):
+def test_a_program_that_keeps_its_own_checkpoints_continues_from_the_later_one(tmp_path, caplog):
     whole, _ = train(tmp_path / "whole")
     train(tmp_path, first_epoch=1, stops_at=5)
     assert train(tmp_path, first_epoch=1, stops_at=7) == (whole[5:7], 4)
     assert train(tmp_path, first_epoch=3, stops_at=13) == (whole[9:13], 4)
+    assert caplog.text.count("is from before first_epoch=3") == 1
     assert train(tmp_path, first_epoch=3) == (whole[13:], 6)
 
 
 @pytest.mark.parametrize("first_epoch", [5, 6])
-def test_no_epoch_remains(tmp_path, first_epoch):
+def test_no_epoch_remains(tmp_path, caplog, first_epoch):
     assert train(tmp_path, first_epoch=first_epoch) == ([], 0)
+    assert ("The total includes the epochs" in caplog.text) == (first_epoch > 5)
     trained, _ = train(tmp_path, first_epoch=first_epoch, total=7)
     assert {epoch for epoch, _, _ in trained} == set(range(first_epoch, 7))
 
@@ -118,3 +120,9 @@ def test_a_loader_without_a_length_needs_first_step():
 def test_a_file_name_for_save_gets_advice(tmp_path):
     with pytest.raises(StateError, match=r"State\(path=.*torch\.save"):
         raylaunch.State({}, path=tmp_path).save("ckpt.pt")
+
+
+def test_the_programs_own_file_as_path_gets_advice(tmp_path):
+    (tmp_path / "checkpoint.pt").touch()
+    with pytest.raises(raylaunch.CheckpointError, match="must be a directory"):
+        raylaunch.State({}, path=tmp_path / "checkpoint.pt")
