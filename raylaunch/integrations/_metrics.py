@@ -63,7 +63,7 @@ def load_metrics(metrics: Mapping[str, Any], states: Mapping[str, bytes], *, is_
             continue
 
         metric = metrics[key]
-        attributes = torch.load(io.BytesIO(state), map_location=metric.device, weights_only=False)
+        attributes = torch.load(io.BytesIO(state), map_location=metric.device, weights_only=False, mmap=False)
         vars(metric).update(attributes, _computed=None)  # `compute` caches its result in this attribute.
         if is_resized and metric.update_called:
             warn_once(

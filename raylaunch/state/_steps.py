@@ -124,7 +124,7 @@ class Steps:
                 torch.save(substitute, file := io.BytesIO())
                 gifts = {rank: file.getvalue() for rank, total in enumerate(totals) if not total}
             for gift in peers.exchange(gifts).values():
-                substitute = torch.load(io.BytesIO(gift), map_location=_on_own_device, weights_only=False)
+                substitute = torch.load(io.BytesIO(gift), map_location=_on_own_device, weights_only=False, mmap=False)
         # The program may change a batch in place, as in `batch.pop("labels")`.
         return [batch if count else copy.deepcopy(substitute) for batch, count in zip(batches, counts, strict=True)]
 

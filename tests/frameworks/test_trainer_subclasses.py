@@ -95,7 +95,7 @@ def test_own_batches_resume_exactly_on_two_ranks(cluster, arguments):
 )
 def test_sentence_transformers_resumes_exactly(cluster, ranks, arguments):
     pytest.importorskip("sentence_transformers")
-    assert_exact_resumes(cluster, ranks, failures=[4, 6, 9], kind="sentences", **arguments)
+    assert_exact_resumes(cluster, ranks, failures=[4, 6, 8], kind="sentences", **arguments)
 
 
 @nightly

@@ -124,7 +124,7 @@ def before_profiler_starts(callback: Callable[[], None]) -> Iterator[None]:
     """Call `callback` before any profiler begins to warm up or to record during the block (ADR 22)."""
     namespace = vars(sys.modules["torch.autograd.profiler"])
     # `emit_nvtx` and `emit_itt` call only the second function.
-    originals = {name: namespace[name] for name in ("_prepare_profiler", "_run_on_profiler_start")}
+    originals = {name: namespace[name] for name in namespace.keys() & {"_prepare_profiler", "_run_on_profiler_start"}}
 
     def call_after_callback(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         callback()
