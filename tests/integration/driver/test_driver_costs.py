@@ -13,6 +13,7 @@ import raylaunch
 from raylaunch._internal.core.driver import coordinator_link
 from raylaunch._internal.core.driver.nodes import Nodes
 from raylaunch._internal.core.protocol.commands import Promote, StartWorker
+from raylaunch._internal.plugins.kept_sources.messages import ReceiveSources
 from tests.helpers.harness import light_forks
 
 pytestmark = pytest.mark.nightly
@@ -27,7 +28,8 @@ def test_a_node_gets_one_message_per_step(one_node, start, monkeypatch):
 
     monkeypatch.setattr(Nodes, "send", record)
     start(os.getpid, num_workers=4, **light_forks()).result()
-    assert [one for one in messages if {StartWorker, Promote} & set(one)] == [[StartWorker] * 4, [Promote]]
+    steps = [one for one in messages if {StartWorker, Promote} & set(one)]
+    assert steps == [[StartWorker] * 4, [ReceiveSources, Promote]]
 
 
 def test_the_driver_keeps_nothing_of_old_generations(one_node, start, monkeypatch):

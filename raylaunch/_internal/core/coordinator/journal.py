@@ -105,11 +105,12 @@ class Journal:
     def mask(self, event: Event) -> None:
         """Remove the run's secrets from a worker's error. Call this method before the coordinator sees the event."""
         if isinstance(event, (WorkerFailed, WorkerLost)):
-            event.ending = dataclasses.replace(
-                event.ending,
-                message=without_secrets(event.ending.message, self._secrets),
-                traceback=without_secrets(event.ending.traceback, self._secrets),
-            )
+            # Thousands of ranks may end at once, and most of their texts are empty or have no secret.
+            ending = event.ending
+            message = ending.message and without_secrets(ending.message, self._secrets)
+            traceback = ending.traceback and without_secrets(ending.traceback, self._secrets)
+            if (message, traceback) != (ending.message, ending.traceback):
+                event.ending = dataclasses.replace(ending, message=message, traceback=traceback)
 
     def record(self, first: int, items: Sequence[Event | Decision | None]) -> None:
         """Record events or decisions, numbered consecutively from `first`. None stands for an empty decision."""

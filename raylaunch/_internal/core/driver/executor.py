@@ -123,6 +123,8 @@ class Executor:
         self._silent_nodes: set[str] = set()
         #: The shards of the latest generation. See `CommandBatch.shards`.
         self._shards: Any = None
+        #: The plugins' commands for the nodes to which `carry_out` is about to send a batch. This saves a call each.
+        self._held_replies: dict[str, list[Command]] = {}
         #: Whether `shut_down` sends SIGKILL to scripts without first giving them time to handle SIGTERM.
         self.kill_immediately = False
         #: The topics on which a `UserMessage` has already been logged.
@@ -183,10 +185,11 @@ class Executor:
             self._dispatch(command, commands_by_node)
 
         promotions = [command for command in commands if isinstance(command, Promote)]
+        self._held_replies = {node: [] for node in commands_by_node}
         if promotions:
             self._before_generation(promotions)
         for node, node_commands in commands_by_node.items():
-            self.send(node, node_commands)
+            self.send(node, self._held_replies.pop(node) + node_commands)
 
         # Bundles are released last, because the same decision may start and kill workers in these bundles.
         for command in commands:
@@ -234,7 +237,9 @@ class Executor:
 
     def reply(self, node: str, command: Command) -> None:
         """Send a command to a node's agent, unless that agent has left the run."""
-        if node in self._nodes:
+        if node in self._held_replies:
+            self._held_replies[node].append(command)
+        elif node in self._nodes:
             self.send(node, [command])
 
     def send_to_shown_nodes(self, command: Command, *, worker: int | None) -> None:
