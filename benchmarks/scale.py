@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import json
 import logging.handlers
 import os
@@ -59,13 +60,20 @@ CONNECTION_CLOSED = Ending(
 )
 
 
+class UnfencedForwarder(HeartbeatForwarder):
+    """Sends heartbeats, but never probes the coordinator's node. The probes of all agents would overload a host."""
+
+    async def _monitor_connection(self) -> None:
+        pass
+
+
 class SimulatedAgent:
     """One node's agent, whose workers carry out commands at once."""
 
     def __init__(self, found: dict[str, str], config: WorkerConfig, node: str) -> None:
         self._node = node
         self._versions = found
-        self._heartbeats = HeartbeatForwarder(
+        self._heartbeats = UnfencedForwarder(
             config.coordinator,
             node=node,
             address=config.coordinator_node,
@@ -149,6 +157,7 @@ class AgentHost:
     """A process with many simulated agents."""
 
     def __init__(self) -> None:
+        gc.disable()  # Collections among the tasks of hundreds of agents would delay their heartbeats.
         self._agents: dict[str, SimulatedAgent] = {}
         self._versions = versions()
         self._started: dict[str, asyncio.Event] = defaultdict(asyncio.Event)
