@@ -21,6 +21,7 @@ import torch.distributed as dist
 from torch import nn
 
 import raylaunch
+from raylaunch._internal.core.coordinator.run import Run
 from raylaunch._internal.core.protocol.control_page import read_steps
 from raylaunch._internal.core.rank.current import step_loop
 from raylaunch._internal.core.rank.progress import StepCounter
@@ -45,6 +46,7 @@ def killed_in(owner, method: str, call: int, kind: str, **options):
 def test_a_killed_rank_changes_no_bit(cluster, tmp_path):
     """It dies in a step, and then in each phase of a snapshot, of a checkpoint and of the restoring."""
     expected = cluster.run("ab", train, "fsdp", 30, agents=False)
+    cluster.coordinated_run = Run()  # A generation that has committed nothing would otherwise count as another run.
     options = {"total": 20, "path": tmp_path / "run", "save_interval_seconds": 0}
     cluster.run("ab", train, "fsdp", during=dies_at(4), **options)
     phases = [
