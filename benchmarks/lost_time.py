@@ -1,6 +1,6 @@
 """Simulates the time that a training run loses to saves and failures: `python -m benchmarks.lost_time`.
 
-The simulation compares fixed intervals with the real functions of `raylaunch.state._pacing`. All durations are
+The simulation compares fixed intervals with the real functions of `raylaunch.state._saving.pacing`. All durations are
 assumptions, in seconds. README.md in this folder explains the assumptions, and has the results.
 """
 
@@ -15,7 +15,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from raylaunch.state._pacing import SAVE_INTERVAL_SECONDS, fallback_interval, pause_after_mirror, snapshot_interval
+from raylaunch.state._saving.pacing import (
+    SAVE_INTERVAL_SECONDS,
+    fallback_interval,
+    pause_after_mirror,
+    snapshot_interval,
+)
 
 #: The default of State's `overhead`.
 OVERHEAD = 0.03

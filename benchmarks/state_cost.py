@@ -26,7 +26,7 @@ from benchmarks.transformer import ENDLESS, Training
 from raylaunch._client import Client
 from raylaunch._internal.core.protocol.agent_socket import AGENT_SOCKET
 from raylaunch._internal.core.system.descriptors import short_path
-from raylaunch.state._pacing import SAVE_INTERVAL_SECONDS
+from raylaunch.state._saving.pacing import SAVE_INTERVAL_SECONDS
 from raylaunch.testing import LocalCluster
 
 RANKS = 2

@@ -34,7 +34,7 @@ from torch.distributed.fsdp import fully_shard
 import raylaunch
 from benchmarks.report import write_between
 from raylaunch import State
-from raylaunch.state._tensors import memory_of
+from raylaunch.state._entries.tensors import memory_of
 from raylaunch.testing import LocalCluster
 
 OURS = "State"

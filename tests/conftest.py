@@ -94,9 +94,9 @@ def _without_late_warnings() -> None:
 @pytest.fixture(autouse=True)
 def _without_earlier_stages() -> None:
     """Keep a training from leaving a note in the path of an earlier test, whose server may be gone."""
-    seeds = sys.modules.get("raylaunch.state._experiment.seeds")
-    if seeds is not None:
-        seeds._stages = seeds._Stages()
+    training_stages = sys.modules.get("raylaunch.state._loop.training_stages")
+    if training_stages is not None:
+        training_stages._stages = training_stages._Stages()
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from typing import Any
 
 from raylaunch._client import StateAction
 from raylaunch._internal.failures.errors import CheckpointError, NotFiniteError, StateError
-from raylaunch.state._run_link import RunLink
+from raylaunch.state._framework import RunLink
 
 #: The directories that `transformers/` creates in `output_dir`, with the suffix of `call_suffix`.
 COPY_NAME_PATTERN = r"_raylaunch(-fallback)?(-\d+(-[0-9a-f]{8})?)?"

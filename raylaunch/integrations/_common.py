@@ -8,9 +8,7 @@ from typing import Any
 from raylaunch._client import Client
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import StateError
-from raylaunch.state._arguments import check_arguments, check_ignore_warnings, integer, is_auto
-from raylaunch.state._messages import Messages
-from raylaunch.state._run_link import is_new_run
+from raylaunch.state._framework import Messages, check_arguments, check_ignore_warnings, integer, is_auto, is_new_run
 
 
 def check_state_options(

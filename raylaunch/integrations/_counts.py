@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from raylaunch.integrations._common import warn_once
-from raylaunch.state._run_link import is_restart
+from raylaunch.state._framework import is_restart
 
 #: Has the counts that apply under "values", and the program's counts at each world size under "by_size". It is saved
 #: in the frameworks' checkpoints, so it has only the types of JSON.

@@ -13,16 +13,27 @@ from raylaunch._context import get_context
 from raylaunch._deadlines import Deadline
 from raylaunch._internal.failures.errors import CheckpointError, PlannedExit
 from raylaunch.integrations._common import refuse_mistake, warn_once
-from raylaunch.state._checkpoints.room import require_room_for_program
-from raylaunch.state._checkpoints.root import is_outage
-from raylaunch.state._checkpoints.urls import describe_error, without_password
-from raylaunch.state._experiment.rates import check_changes, find_changes
-from raylaunch.state._experiment.settings import find_other_settings, mark_as_used, pack, unpack
-from raylaunch.state._experiment.table import Table, refuses
-from raylaunch.state._pacing import FallbackTimer, SaveInterval
-from raylaunch.state._peers import GROUP_TIMEOUT, PEER_TIMEOUT, PeerGroup
-from raylaunch.state._saver import REPEAT_SECONDS
-from raylaunch.state._schedule import Schedule
+from raylaunch.state._framework import (
+    GROUP_TIMEOUT,
+    PEER_TIMEOUT,
+    REPEAT_SECONDS,
+    FallbackTimer,
+    PeerGroup,
+    SaveInterval,
+    Schedule,
+    Table,
+    check_changes,
+    describe_error,
+    find_changes,
+    find_other_settings,
+    is_outage,
+    mark_as_used,
+    pack,
+    refuses,
+    require_room_for_program,
+    unpack,
+    without_password,
+)
 
 #: The key of the settings in the framework's checkpoints.
 SETTINGS_KEY = "raylaunch settings"

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from raylaunch.integrations._common import warn_once
-from raylaunch.state._entries.objects import make_name_unwrapper
+from raylaunch.state._framework import make_name_unwrapper
 
 #: The attributes of `Metric`, `Running` and `MinMaxMetric` that `metric_state` omits (torchmetrics 1.9).
 _FURTHER_ATTRIBUTES = ("_update_count", "_num_vals_seen", "min_val", "max_val")

@@ -13,7 +13,7 @@ from typing import Any
 
 from torch import nn
 
-from raylaunch.state._entries.objects import make_name_unwrapper
+from raylaunch.state._framework import make_name_unwrapper
 
 #: Transformers 5.23 sets this attribute on each parameter that it loads from a file. Without it, more is saved.
 _LOADED_FLAG = "_is_hf_initialized"

@@ -9,10 +9,16 @@ from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._calls import follows_other_call
 from raylaunch.integrations._common import refuse_mistake, warn_once
 from raylaunch.state import SavedState
-from raylaunch.state._experiment.data import LOADER_PREFIX, SAME_DATA_ADVICE, find_other_data
-from raylaunch.state._experiment.table import Table, refuses
-from raylaunch.state._run_link import is_new_run, is_restart
-from raylaunch.state._sources import describe_skip
+from raylaunch.state._framework import (
+    LOADER_PREFIX,
+    SAME_DATA_ADVICE,
+    Table,
+    describe_skip,
+    find_other_data,
+    is_new_run,
+    is_restart,
+    refuses,
+)
 
 
 def is_restart_of(run_id: str | None) -> bool:

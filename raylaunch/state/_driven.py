@@ -7,11 +7,11 @@ from typing import Any, NoReturn
 
 from raylaunch._client import Client
 from raylaunch._context import get_context
-from raylaunch.state._entries.contents import StateContents
-from raylaunch.state._experiment.table import Table
-from raylaunch.state._messages import Messages
-from raylaunch.state._pacing import SAVE_INTERVAL_SECONDS, SaveInterval
-from raylaunch.state._peers import PeerGroup
+from raylaunch.state._checks.experiment.table import Table
+from raylaunch.state._run.messages import Messages
+from raylaunch.state._run.peers import PeerGroup
+from raylaunch.state._saving.contents import StateContents
+from raylaunch.state._saving.pacing import SAVE_INTERVAL_SECONDS, SaveInterval
 from raylaunch.state._state import State
 
 

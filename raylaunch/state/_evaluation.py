@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from raylaunch._internal.failures.errors import StateError
 from raylaunch._public import set_public_module
-from raylaunch.state._arguments import integer
+from raylaunch.state._checks.arguments import integer
 from raylaunch.state._data.batches import BatchRequest, _BatchDataset, _identity
 from raylaunch.state._entries import generators
 

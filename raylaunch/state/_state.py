@@ -21,7 +21,7 @@ from raylaunch._client import Client, CostMeter, NodeMemory, ResumableShard, can
 from raylaunch._context import Context, get_context
 from raylaunch._internal.failures.errors import ConfigError, StateError
 from raylaunch._public import set_public_module
-from raylaunch.state._arguments import (
+from raylaunch.state._checks.arguments import (
     check_arguments,
     check_entry_names,
     check_ignore_warnings,
@@ -34,29 +34,29 @@ from raylaunch.state._arguments import (
     is_auto,
     peer_timeout,
 )
-from raylaunch.state._checkpoints.urls import absolute_path
+from raylaunch.state._checks.experiment.loaders import LoaderComparison
+from raylaunch.state._checks.experiment.table import Table
 from raylaunch.state._data.batches import BatchSource
-from raylaunch.state._entries.contents import CaptureError, StateContents
 from raylaunch.state._entries.loaders import move_global_loaders
 from raylaunch.state._entries.objects import is_stateful
-from raylaunch.state._experiment.loaders import LoaderComparison
-from raylaunch.state._experiment.table import Table
 from raylaunch.state._format import DataOrder, Position
 from raylaunch.state._loader import Loader
 from raylaunch.state._loop.iteration import TrainingLoop
 from raylaunch.state._loop.status import EpochSection, LoopPhase
-from raylaunch.state._messages import FRESH_START_ADVICE, Messages, announce_long_wait
-from raylaunch.state._pacing import SAVE_INTERVAL_SECONDS
-from raylaunch.state._peers import PEER_TIMEOUT, PeerGroup, require_descriptors
-from raylaunch.state._retention import Checkpoint
-from raylaunch.state._run_link import RunLink, is_first_generation, is_restart, refuse_relative_path_on_own_disk
-from raylaunch.state._saver import Saver
-from raylaunch.state._snapshots.memory import SnapshotStore
-from raylaunch.state._sources import SavedState, peek
+from raylaunch.state._run.messages import FRESH_START_ADVICE, Messages, announce_long_wait
+from raylaunch.state._run.peers import PEER_TIMEOUT, PeerGroup, require_descriptors
+from raylaunch.state._run.run_link import RunLink, is_new_run, is_restart, refuse_relative_path_on_own_disk
+from raylaunch.state._run.urls import absolute_path
+from raylaunch.state._saving.contents import CaptureError, StateContents
+from raylaunch.state._saving.pacing import SAVE_INTERVAL_SECONDS
+from raylaunch.state._saving.retention import Checkpoint
+from raylaunch.state._saving.saver import Saver
+from raylaunch.state._saving.snapshots.memory import SnapshotStore
+from raylaunch.state._saving.sources import SavedState, peek
 
 if TYPE_CHECKING:
-    from raylaunch.state._checkpoints.storage import CheckpointStore
     from raylaunch.state._loop.loaders import Source
+    from raylaunch.state._saving.checkpoints.storage import CheckpointStore
 
 
 class State:
@@ -197,7 +197,7 @@ class State:
 
         self._peers = peers
         messages = Messages(rank=peers.rank, client=client, ignored=ignore_warnings)
-        messages.is_first_start = is_first_generation()
+        messages.is_first_start = context.generation <= 1
         self._messages = messages
         meter = CostMeter()
         entries, per_rank = move_global_loaders(entries, per_rank, messages)
@@ -251,7 +251,14 @@ class State:
         may_reset_per_rank = bool(per_rank) and can_resize()
         saved = saver.restore(start=start, may_reset_per_rank=may_reset_per_rank, is_restart=is_restart())
 
-        self._comparison = LoaderComparison(saved, contents=self._contents, peers=peers, messages=messages)
+        self._comparison = LoaderComparison(
+            saved,
+            entries=[self._contents.entries, self._contents.per_rank],
+            classes=self._contents.classes,
+            policy=hyperparameter_policy,
+            peers=peers,
+            messages=messages,
+        )
         self._loop = TrainingLoop(
             saved,
             start=start,
@@ -340,7 +347,7 @@ class State:
                 damaged, or doesn't match the entries. The message lists the saved steps or entries.
             CheckpointError: `path` can't be read.
         """
-        from raylaunch.state._loading import load  # DCP takes a second to import.
+        from raylaunch.state._saving.loading import load  # DCP takes a second to import.
 
         check_path(path or "")
         check_entry_names("entries", entries)
@@ -363,7 +370,7 @@ class State:
             StateError: `path` is invalid, or is a checkpoint itself.
             CheckpointError: `path` can't be read.
         """
-        from raylaunch.state._checkpoints.storage import open_for_reading  # DCP takes a second to import.
+        from raylaunch.state._saving.checkpoints.storage import open_for_reading  # DCP takes a second to import.
 
         check_path(path or "")
         store = open_for_reading(absolute_path(path))
@@ -644,7 +651,7 @@ class State:
         size = self._comparison.choose_batch_size(size, saved=self._loop.loaders.next_saved_position())
         size = integer("the saved global_batch_size", size, minimum=world_size)
         # With model parallelism, the later numbers of data-parallel ranks are unknown.
-        if size < world_sizes()[-1] and can_resize() and world_size == self._peers.size and not is_restart():
+        if size < world_sizes()[-1] and can_resize() and world_size == self._peers.size and is_new_run():
             self._messages.refuse_mistake(
                 "resize",
                 f"this run can grow to {world_sizes()[-1]} ranks, but global_batch_size={size} has a sample for only"
@@ -869,7 +876,7 @@ class State:
     ) -> CheckpointStore | None:
         if path is None:
             return None
-        from raylaunch.state._checkpoints.storage import CheckpointStore  # DCP takes a second to import.
+        from raylaunch.state._saving.checkpoints.storage import CheckpointStore  # DCP takes a second to import.
 
         return CheckpointStore(
             os.fspath(path),

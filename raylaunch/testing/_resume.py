@@ -28,8 +28,8 @@ from raylaunch._internal.options.checks import check_integer, integer_from, or_a
 from raylaunch._public import set_public_module
 from raylaunch._user_paths import local_path
 from raylaunch.integrations import _calls
-from raylaunch.state import _tree
-from raylaunch.state._arguments import check_arguments
+from raylaunch.state._checks.arguments import check_arguments
+from raylaunch.state._entries import tree
 from raylaunch.state._entries.capture import is_array
 from raylaunch.state._entries.restore import is_comparable, is_same
 from raylaunch.state._loop import iteration
@@ -200,12 +200,12 @@ def _check_ignored_names(names: Collection[str], records: Records) -> None:
     summaries = [summary for rank_records in records for summary in rank_records.values()]
     keys = {key for summary in summaries for key in summary}
     for name in names:
-        if any(_tree.belongs_to(key, [name]) for key in keys):
+        if any(tree.belongs_to(key, [name]) for key in keys):
             continue
         # A model has too many keys to list, so show only the parts of the entry that the name begins with.
         parts = name.split(".")
         known_names = {key.partition(".")[0] for key in keys}
-        known_names |= {".".join(key.split(".")[: len(parts)]) for key in keys if _tree.belongs_to(key, parts[:1])}
+        known_names |= {".".join(key.split(".")[: len(parts)]) for key in keys if tree.belongs_to(key, parts[:1])}
         raise ConfigError(
             f"ignore_entries: {name!r} isn't among the entries that are compared. Choose from"
             f" {', '.join(sorted(known_names))}"
@@ -322,7 +322,7 @@ def _train_and_record(
             records[boundary] = {
                 key: _summarize(value)
                 for key, value in self._contents.values().items()
-                if not _tree.belongs_to(key, _FRAMEWORK_KEYS)
+                if not tree.belongs_to(key, _FRAMEWORK_KEYS)
             }
 
     vars(iteration).update(Ending=UnpausedEnding, Saving=RecordingSaving)
@@ -367,7 +367,7 @@ def _first_difference(
             actual_entries = actual_records.get(boundary, {})
             for key in {**expected_entries, **actual_entries}:
                 is_close = _is_close(expected_entries.get(key), actual_entries.get(key), rtol=rtol, atol=atol)
-                if not is_close and not _tree.belongs_to(key, ignored):
+                if not is_close and not tree.belongs_to(key, ignored):
                     return f"{key} differs on rank {rank} after {boundary.step} steps. {_IGNORE_ADVICE}"
 
     expected_end = max(expected[0])

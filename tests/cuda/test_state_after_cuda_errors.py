@@ -11,7 +11,7 @@ pytestmark = pytest.mark.nightly
 #: The storage accepts no checkpoint until the training has reached step 5.
 SLOW_STORAGE = """
 import torch, torch.distributed as dist, raylaunch
-from raylaunch.state._checkpoints.storage import CheckpointStore
+from raylaunch.state._saving.checkpoints.storage import CheckpointStore
 
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 dist.init_process_group("gloo")

@@ -160,7 +160,7 @@ def test_channels_last_tensors_keep_their_strides_device_and_values(script):
 #: The writer is held back until the training has enqueued such a copy.
 PENDING_WORK = """
 import ctypes, threading, torch, raylaunch
-from raylaunch.state._checkpoints.storage import CheckpointStore
+from raylaunch.state._saving.checkpoints.storage import CheckpointStore
 is_enqueued = threading.Event()
 write = CheckpointStore.write
 CheckpointStore.write = lambda *args: is_enqueued.wait() and write(*args)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raylaunch.state._experiment import data
+from raylaunch.state._checks.experiment import data
 from tests.frameworks.launchers import NO_RANK, AsFunction, AsScript
 from tests.helpers.forked_ranks import SAMPLE_SECONDS
 from tests.helpers.harness import nothing_is_left

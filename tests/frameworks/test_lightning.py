@@ -28,7 +28,7 @@ def trainings():
 
 @pytest.fixture
 def saves_every_step(monkeypatch):
-    from raylaunch.state._saver import Saver
+    from raylaunch.state._saving.saver import Saver
 
     monkeypatch.setattr(Saver, "save_if_due", lambda saver, *place, **_: saver.save_now(*place, must_succeed=True))
 
@@ -292,7 +292,7 @@ def test_sparse_validation_keeps_the_best_model(trainings, tmp_path, sanity_step
 def test_the_newer_of_state_and_ckpt_path_continues_at_the_next_sample(trainings, tmp_path, monkeypatch, state_step):
     from lightning.pytorch.callbacks import ModelCheckpoint
 
-    from raylaunch.state._saver import Saver
+    from raylaunch.state._saving.saver import Saver
 
     def save_at_one_step(saver, step, position, **_):
         if step == state_step:
@@ -388,9 +388,9 @@ def test_the_fallback_paces_its_checkpoints(trainings, tmp_path, monkeypatch):
     trainer, model = trainings.build("Streaming", tmp_path, options={"keep": 9}, max_epochs=5, callbacks=[])
     # On this clock, each step and each checkpoint takes ten minutes.
     clock = types.SimpleNamespace(monotonic=lambda: 600 * (trainer.global_step + len(saved_steps())))
-    monkeypatch.setattr("raylaunch.state._pacing.generation_age", clock.monotonic)
-    monkeypatch.setattr("raylaunch.state._pacing.time", clock)
-    monkeypatch.setattr("raylaunch.state._schedule.time", clock)
+    monkeypatch.setattr("raylaunch.state._saving.pacing.generation_age", clock.monotonic)
+    monkeypatch.setattr("raylaunch.state._saving.pacing.time", clock)
+    monkeypatch.setattr("raylaunch.state._saving.schedule.time", clock)
     trainer.fit(model)
     assert saved_steps() == [2, 7, 14]  # The duration of the first step can't be predicted.
 
@@ -584,7 +584,7 @@ def test_a_restart_that_skips_a_finished_fold_is_refused(trainings, tmp_path, mo
         trainer.fit(trainings.Model(tmp_path, trainings.crashes_at()), loader)
 
     fit(0.0)
-    monkeypatch.setattr("raylaunch.state._run_link.is_restart", lambda: True)
+    monkeypatch.setattr("raylaunch.state._run.run_link.is_restart", lambda: True)
     fit(0.0)
     with pytest.raises(StateError, match=r"other data.*after the restart"):
         fit(1.0)

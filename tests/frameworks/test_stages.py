@@ -10,7 +10,8 @@ import torch
 
 from raylaunch import StateError
 from raylaunch.integrations import _calls
-from raylaunch.state._experiment import seeds
+from raylaunch.state._checks.experiment import seeds
+from raylaunch.state._loop import training_stages
 
 pytestmark = [pytest.mark.nightly, pytest.mark.frameworks, pytest.mark.filterwarnings("ignore")]
 
@@ -45,7 +46,7 @@ def train(folder, *, seed, fails, falls_back):
 
 def begin_job():
     _calls.outcomes_by_path.clear()
-    seeds._stages = seeds._Stages()
+    training_stages._stages = training_stages._Stages()
     seeds._restored_seed = None
 
 

@@ -42,7 +42,7 @@ from raylaunch._internal.core.rank.current import step_loop
 from raylaunch._internal.core.system.env import rank_env
 from raylaunch._internal.failures.errors import RaylaunchError
 from raylaunch._internal.plugins.snapshots.agent import SnapshotHolder
-from raylaunch.state._experiment import data
+from raylaunch.state._checks.experiment import data
 
 #: State's own limit would leave the samples uncompared on a busy machine, and a test would then miss its refusal.
 SAMPLE_SECONDS = 30.0
@@ -50,7 +50,7 @@ SAMPLE_SECONDS = 30.0
 PRELOAD = [
     "torch._dynamo",
     "torch.distributed.fsdp",
-    "raylaunch.state._checkpoints.storage",
+    "raylaunch.state._saving.checkpoints.storage",
     "raylaunch.state._state",
     "pytest",
     "tests.helpers.trainings",

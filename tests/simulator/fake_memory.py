@@ -1,7 +1,7 @@
 """The snapshots of a program with `State`, in the memory of the fake cluster's agents.
 
-The functions of `state/_candidates.py` decide what is loaded and what is freed. A committed snapshot must survive
-the loss of any one node or agent. A node that a later generation doesn't use counts as lost.
+The functions of `state/_saving/candidates.py` decide what is loaded and what is freed. A committed snapshot must
+survive the loss of any one node or agent. A node that a later generation doesn't use counts as lost.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from raylaunch.state._candidates import (
+from raylaunch.state._saving.candidates import (
     PartLabel,
     SaveResult,
     SnapshotId,

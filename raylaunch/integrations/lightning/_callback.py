@@ -15,11 +15,6 @@ try:
     from lightning.pytorch import Callback
 except ModuleNotFoundError:
     from pytorch_lightning import Callback
-
-# State needs this slow module only during `fit`, but importing it now makes recoveries faster. Spare workers import a
-# rank's modules in advance, but must skip most modules that the rank imported after changing an environment variable.
-# `seed_everything` makes such a change, and usually runs before `fit`.
-import raylaunch.state._checkpoints.storage  # noqa: F401
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._attributes import missing_attributes
@@ -29,8 +24,7 @@ from raylaunch.integrations._fallback import SETTINGS_KEY
 from raylaunch.integrations.lightning import _support
 from raylaunch.integrations.lightning._cli import choose_config_file
 from raylaunch.integrations.lightning._fit import CHECKPOINT_KEY, FitHandler
-from raylaunch.state._checkpoints.urls import absolute_path
-from raylaunch.state._run_link import refuse_relative_path_on_own_disk
+from raylaunch.state._framework import absolute_path, refuse_relative_path_on_own_disk
 
 
 def _imported_callback_classes() -> list[type]:

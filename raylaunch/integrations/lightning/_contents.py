@@ -22,10 +22,14 @@ import torch
 from raylaunch.integrations._attributes import is_instance_by_name
 from raylaunch.integrations._metrics import find_metrics, save_metrics
 from raylaunch.integrations.lightning._support import CHECKPOINT_ATTRIBUTES, find_callbacks
-from raylaunch.state._driven import compute_state_dict
-from raylaunch.state._entries.objects import as_scheduler, make_name_unwrapper
-from raylaunch.state._format import GpuTensor, SmallTensor
-from raylaunch.state._tensors import local_shard
+from raylaunch.state._framework import (
+    GpuTensor,
+    SmallTensor,
+    as_scheduler,
+    compute_state_dict,
+    local_shard,
+    make_name_unwrapper,
+)
 
 #: Tensors up to this size, such as scores, are converted to plain values, which every rank saves for itself. State
 #: compares larger tensors between the ranks at each save, and saves equal tensors only once.

@@ -35,8 +35,7 @@ from raylaunch._internal.failures.errors import StateError
 from raylaunch._internal.private_apis import torch_private
 from raylaunch.integrations._common import warn_once
 from raylaunch.integrations.lightning._support import WRAPPED_SAMPLER
-from raylaunch.state._entries.generators import derive_seed
-from raylaunch.state._run_link import is_restart
+from raylaunch.state._framework import derive_seed, is_restart
 
 #: These samplers shuffle when their first index is requested, using either torch's global generator or their own.
 _RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)

@@ -11,9 +11,7 @@ from raylaunch.integrations._starting_point import check_same_data
 from raylaunch.integrations.lightning import _support
 from raylaunch.integrations.lightning._loader import LoaderTracker
 from raylaunch.integrations.lightning._resume import FitProgress
-from raylaunch.state._experiment.seeds import Seed, refuse_other_seed
-from raylaunch.state._experiment.table import refuses
-from raylaunch.state._messages import FRESH_START_ADVICE
+from raylaunch.state._framework import FRESH_START_ADVICE, Seed, refuse_other_seed, refuses
 
 
 def check_data(

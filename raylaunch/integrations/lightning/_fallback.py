@@ -35,9 +35,7 @@ from raylaunch.integrations.lightning._support import (
     stopped_run,
     wrap_method,
 )
-from raylaunch.state._checkpoints.urls import describe_error
-from raylaunch.state._experiment.seeds import Seed, refuse_other_seed, with_seed
-from raylaunch.state._pacing import SaveInterval
+from raylaunch.state._framework import SaveInterval, Seed, describe_error, refuse_other_seed, with_seed
 
 #: How many recent checkpoints the index lists. Older entries are useful because `ModelCheckpoint` may delete newer
 #: files.

@@ -22,7 +22,7 @@ from fsspec.implementations.local import LocalFileSystem
 from raylaunch.integrations._calls import absolute_url
 from raylaunch.integrations._common import warn_once
 from raylaunch.integrations.lightning._support import find_callbacks, wrap_method
-from raylaunch.state._checkpoints.root import StorageRoot
+from raylaunch.state._framework import StorageRoot
 
 #: The number of recent checkpoints that are recorded.
 _MAX_RECORDED_FILES = 100

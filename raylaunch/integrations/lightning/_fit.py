@@ -58,16 +58,22 @@ from raylaunch.integrations.lightning._resizing import WorldSizeAdapter
 from raylaunch.integrations.lightning._resume import FitProgress, PendingResume, reopened_loop
 from raylaunch.integrations.lightning._support import find_callbacks, wrap_method
 from raylaunch.state import SavedState
-from raylaunch.state._driven import DrivenState
-from raylaunch.state._entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
-from raylaunch.state._experiment.data import without_changed_split
-from raylaunch.state._experiment.rates import read_settings
-from raylaunch.state._experiment.seeds import Seed, read_seed, with_seed
-from raylaunch.state._experiment.settings import describe_model
-from raylaunch.state._experiment.table import Table
-from raylaunch.state._loop.saving import FIRST_STEPS
-from raylaunch.state._run_link import is_new_run
-from raylaunch.state._sources import saved_time
+from raylaunch.state._framework import (
+    FIRST_STEPS,
+    DrivenState,
+    Seed,
+    Table,
+    describe_model,
+    get_generator_states,
+    is_new_run,
+    preserve_cpu_generators,
+    read_seed,
+    read_settings,
+    saved_time,
+    set_generator_states,
+    with_seed,
+    without_changed_split,
+)
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer

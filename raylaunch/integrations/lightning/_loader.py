@@ -12,9 +12,13 @@ from torch.utils.data import SubsetRandomSampler, WeightedRandomSampler
 
 from raylaunch.integrations.lightning import _data
 from raylaunch.integrations.lightning._resizing import WorldSizeAdapter
-from raylaunch.state._entries.generators import preserve_cpu_generators
-from raylaunch.state._experiment.data import describe_data, describe_loader, without_changed_sampler
-from raylaunch.state._experiment.table import Table
+from raylaunch.state._framework import (
+    Table,
+    describe_data,
+    describe_loader,
+    preserve_cpu_generators,
+    without_changed_sampler,
+)
 
 
 class LoaderTracker:

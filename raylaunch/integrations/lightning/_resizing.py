@@ -19,7 +19,7 @@ from raylaunch.integrations._common import refuse_mistake, warn_once
 from raylaunch.integrations._counts import Counts, keep_counts
 from raylaunch.integrations._global_batch import accumulation_steps, check_world_sizes
 from raylaunch.integrations.lightning import _data, _support
-from raylaunch.state._experiment.table import refuses
+from raylaunch.state._framework import refuses
 
 _ACCUMULATION_OPTION = "accumulate_grad_batches"
 _STEP_COUNTS = ("max_steps", "min_steps")

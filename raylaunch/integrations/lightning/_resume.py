@@ -21,8 +21,7 @@ from raylaunch.integrations._metrics import find_metrics, load_metrics
 from raylaunch.integrations._starting_point import is_restart_of
 from raylaunch.integrations.lightning import _contents, _data, _support
 from raylaunch.integrations.lightning._resizing import WorldSizeAdapter
-from raylaunch.state._entries.generators import set_generator_states
-from raylaunch.state._tree import CheckpointUnpickler
+from raylaunch.state._framework import CheckpointUnpickler, set_generator_states
 
 
 @dataclass(kw_only=True)
@@ -57,7 +56,7 @@ class FitProgress:
     #: The ID of the run that has saved the progress, and the result of `identify_request` in that run.
     run_id: str | None = None
     request: str | None = None
-    #: Rank 0's seed for torch at each start of `fit` (see `state/_experiment/seeds.py`).
+    #: Rank 0's seed for torch at each start of `fit` (see `state/_checks/experiment/seeds.py`).
     seeds: tuple[int, ...] = ()
 
     @staticmethod

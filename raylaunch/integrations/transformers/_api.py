@@ -21,8 +21,7 @@ from raylaunch.integrations.transformers._fallback import train_with_checkpoints
 from raylaunch.integrations.transformers._old_releases import adapt_old_trainer
 from raylaunch.integrations.transformers._resume import train_with_state
 from raylaunch.integrations.transformers._support import UnsupportedTrainerError
-from raylaunch.state._checkpoints.urls import absolute_path
-from raylaunch.state._run_link import refuse_relative_path_on_own_disk
+from raylaunch.state._framework import absolute_path, refuse_relative_path_on_own_disk
 
 #: The subdirectory of `output_dir` for `path="auto"`. The leading underscore keeps `push_to_hub` from uploading it.
 _STATE_DIRECTORY = "_raylaunch"

@@ -35,7 +35,7 @@ from raylaunch.integrations.transformers._support import (
     SCHEDULER_FILE,
     STATE_FILE,
 )
-from raylaunch.state._checkpoints.root import StorageRoot
+from raylaunch.state._framework import StorageRoot
 
 T = TypeVar("T")
 

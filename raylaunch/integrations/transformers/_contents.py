@@ -20,11 +20,14 @@ from raylaunch.integrations._counts import Counts, keep_counts
 from raylaunch.integrations._starting_point import is_restart_of
 from raylaunch.integrations.transformers._checkpoints import COUNTS_KEY, TrainerCheckpoint
 from raylaunch.integrations.transformers._data import StepLayout
-from raylaunch.state._experiment.data import describe_loader
-from raylaunch.state._experiment.rates import CODE_SUFFIX, read_settings
-from raylaunch.state._experiment.seeds import refuse_other_seed
-from raylaunch.state._experiment.settings import describe_model
-from raylaunch.state._experiment.table import Table
+from raylaunch.state._framework import (
+    CODE_SUFFIX,
+    Table,
+    describe_loader,
+    describe_model,
+    read_settings,
+    refuse_other_seed,
+)
 
 #: The key of the pickled `TrainerProgress` in `SavedState.values`.
 PROGRESS_KEY = "progress._pickled"

@@ -19,8 +19,7 @@ from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._common import refuse_mistake, warn_once
 from raylaunch.integrations._global_batch import accumulation_steps, check_world_sizes
 from raylaunch.integrations.transformers._support import global_batch_sampler
-from raylaunch.state._entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
-from raylaunch.state._experiment.table import refuses
+from raylaunch.state._framework import get_generator_states, preserve_cpu_generators, refuses, set_generator_states
 
 _ACCUMULATION_OPTION = "gradient_accumulation_steps"
 

@@ -79,10 +79,7 @@ from raylaunch.integrations.transformers._support import (
     replaces_parameters,
     skip_training_if_finished,
 )
-from raylaunch.state._experiment.data import describe_data
-from raylaunch.state._experiment.rates import CODE_SUFFIX, read_settings
-from raylaunch.state._pacing import SaveInterval
-from raylaunch.state._run_link import is_restart
+from raylaunch.state._framework import CODE_SUFFIX, SaveInterval, describe_data, is_restart, read_settings
 
 
 def train_with_checkpoints(

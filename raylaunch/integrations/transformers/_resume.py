@@ -48,10 +48,14 @@ from raylaunch.integrations.transformers._data import StepLayout, adapted_accumu
 from raylaunch.integrations.transformers._loss_scale import keep_loss_scale
 from raylaunch.integrations.transformers._snapshots import StateCallback
 from raylaunch.integrations.transformers._support import skip_training_if_finished
-from raylaunch.state._driven import DrivenState
-from raylaunch.state._entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
-from raylaunch.state._run_link import is_restart
-from raylaunch.state._sources import saved_time
+from raylaunch.state._framework import (
+    DrivenState,
+    get_generator_states,
+    is_restart,
+    preserve_cpu_generators,
+    saved_time,
+    set_generator_states,
+)
 
 
 def train_with_state(

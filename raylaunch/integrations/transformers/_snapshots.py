@@ -39,13 +39,18 @@ from raylaunch.integrations.transformers._contents import (
     schedule_settings,
 )
 from raylaunch.integrations.transformers._data import RepeatableBatches, RepeatableSampler, StepLayout
-from raylaunch.state._driven import DrivenState, compute_state_dict
-from raylaunch.state._entries.generators import get_generator_states, set_generator_states
-from raylaunch.state._entries.objects import is_stateful
-from raylaunch.state._experiment.data import describe_data, without_changed_split
-from raylaunch.state._experiment.rates import read_settings
-from raylaunch.state._peers import PeerGroup
-from raylaunch.state._run_link import announce_early_stop
+from raylaunch.state._framework import (
+    DrivenState,
+    PeerGroup,
+    announce_early_stop,
+    compute_state_dict,
+    describe_data,
+    get_generator_states,
+    is_stateful,
+    read_settings,
+    set_generator_states,
+    without_changed_split,
+)
 
 #: These fields of `TrainerState` aren't copied from a snapshot. Trainer computes them from the current arguments, or
 #: has already read them from the stub checkpoint (see _resume.py).

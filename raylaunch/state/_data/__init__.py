@@ -5,9 +5,6 @@ The package has these modules:
     batches.py      loads one rank's slice of each global batch, and tracks the position
     sampling.py     draws the order of an epoch
     permutation.py  shuffles the samples
-    seeding.py      seeds the generators of a sampler
-    digest.py       notices that a data set's length or split has changed
-    step_size.py    refuses steps whose size has changed with the world size
     shards.py       takes the place of the loading modules for a shard of Ray Data
     row_ids.py      reads a shard's batches together with the ids of their rows
     discarding.py   follows how a resumed epoch of a shard discards its trained rows

@@ -29,17 +29,17 @@ from torch.utils.data import DataLoader, Dataset, default_collate, get_worker_in
 
 from raylaunch._internal.failures.errors import StateError
 from raylaunch._internal.private_apis import torch_private
-from raylaunch.state._data.digest import dataset_digest
+from raylaunch.state._checks.experiment.data import describe_loader, without_changed_sampler
+from raylaunch.state._checks.experiment.digest import dataset_digest
+from raylaunch.state._checks.experiment.loaders import LoaderComparison
+from raylaunch.state._checks.updates.step_size import record_step_size
 from raylaunch.state._data.permutation import MAX_STORED_PERMUTATION
 from raylaunch.state._data.sampling import EpochOrder, sampler_length, set_sampler_epoch
-from raylaunch.state._data.seeding import seed_from_generators, seeded_sampler
-from raylaunch.state._data.step_size import record_step_size
 from raylaunch.state._entries.generators import derive_seed, preserve_cpu_generators, seed_cpu_generators
-from raylaunch.state._experiment.data import describe_loader, without_changed_sampler
-from raylaunch.state._experiment.loaders import LoaderComparison
+from raylaunch.state._entries.seeding import seed_from_generators, seeded_sampler
 from raylaunch.state._format import DataOrder, LoaderPosition
-from raylaunch.state._messages import Messages
-from raylaunch.state._peers import PeerGroup
+from raylaunch.state._run.messages import Messages
+from raylaunch.state._run.peers import PeerGroup
 
 _MIXED_USE_MESSAGE = "a loader can't be both iterated and read with endless(). Create a loader for each purpose"
 

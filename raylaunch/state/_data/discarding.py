@@ -22,7 +22,7 @@ import ray.exceptions
 
 from raylaunch._client import ResumableShard
 from raylaunch._context import get_context
-from raylaunch.state._messages import Messages
+from raylaunch.state._run.messages import Messages
 
 T = TypeVar("T")
 #: The shortest interval between two requests for the number of discarded rows, in seconds.

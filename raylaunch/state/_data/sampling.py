@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from typing import Any
 
 from raylaunch.state._data.permutation import BLOCK_SIZE, MAX_STORED_PERMUTATION, index_blocks
-from raylaunch.state._data.seeding import seeded_sampler
+from raylaunch.state._entries.seeding import seeded_sampler
+from raylaunch.state._entries.tensors import text_digest
 from raylaunch.state._format import DataOrder, LoaderPosition
-from raylaunch.state._tensors import text_digest
 
 #: The number of batches that are drawn at a time from a batch sampler that may be infinite.
 BATCHES_PER_BLOCK = 256

@@ -24,12 +24,12 @@ from pyroaring import BitMap64
 from raylaunch._client import ResumableShard
 from raylaunch._context import get_context
 from raylaunch._internal.failures.errors import StateError
+from raylaunch.state._checks.updates.step_size import record_step_size
 from raylaunch.state._data.discarding import Discarding
 from raylaunch.state._data.row_ids import ID_ADVICE, batches_with_ids
-from raylaunch.state._data.step_size import record_step_size
 from raylaunch.state._format import DataOrder, LoaderPosition, TrainedRows
-from raylaunch.state._messages import Messages
-from raylaunch.state._peers import PeerGroup
+from raylaunch.state._run.messages import Messages
+from raylaunch.state._run.peers import PeerGroup
 
 #: If no save comes first, the ranks merge their ids after this many batches, which limits the memory for the ids.
 MERGE_BATCHES = 1000

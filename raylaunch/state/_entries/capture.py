@@ -1,4 +1,4 @@
-"""Traverses the entries of a `State`, and converts them to a tree (see `_tree.py`) and a list of chunks.
+"""Traverses the entries of a `State`, and converts them to a tree (see `tree.py`) and a list of chunks.
 
 `contents.py` runs a traversal whenever it needs the current state, such as for each snapshot and each checkpoint.
 
@@ -31,10 +31,8 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from raylaunch._internal.failures.errors import StateError
-from raylaunch.state import _tree
-from raylaunch.state._entries import objects
-from raylaunch.state._format import Leaf, Property, SavedContainer, SavedObject, SavedValue
-from raylaunch.state._tensors import (
+from raylaunch.state._entries import objects, tree
+from raylaunch.state._entries.tensors import (
     PLAIN_TYPES,
     Chunk,
     TensorDescriber,
@@ -43,6 +41,7 @@ from raylaunch.state._tensors import (
     local_shard,
     memory_key,
 )
+from raylaunch.state._format import Leaf, Property, SavedContainer, SavedObject, SavedValue
 
 
 @dataclass(frozen=True)
@@ -75,13 +74,13 @@ class InitialInventory:
         self._references: dict[str, weakref.ref[Any]] = {}
 
     def add(self, traversal: EntryTraversal, names: Collection[str]) -> None:
-        self.stateful_keys |= {key for key in traversal.stateful if _tree.belongs_to(key, names)}
-        self.required_object_keys |= {key for key in traversal.required_object_keys if _tree.belongs_to(key, names)}
+        self.stateful_keys |= {key for key in traversal.stateful if tree.belongs_to(key, names)}
+        self.required_object_keys |= {key for key in traversal.required_object_keys if tree.belongs_to(key, names)}
         first_keys = {(id(value), type(value)): key for key, value in reversed(traversal.mutable.items())}
         for identity, key in first_keys.items():
-            if _tree.belongs_to(key, names):
+            if tree.belongs_to(key, names):
                 self._keys[identity] = key
-                self.attribute_names[key] = frozenset(_tree.attributes_of(traversal.mutable[key]))
+                self.attribute_names[key] = frozenset(tree.attributes_of(traversal.mutable[key]))
                 with contextlib.suppress(TypeError):
                     self._references[key] = weakref.ref(traversal.mutable[key])
 
@@ -183,7 +182,7 @@ class EntryTraversal:
         # tensors are stored under the module's keys and are recognized as parameters or buffers.
         seen_ids: set[int] = set()
         for name, value in entries.items():
-            with _tree.refusing_deep_nesting(name):
+            with tree.refusing_deep_nesting(name):
                 self._visit_modules(name, value, seen_ids)
 
         self.entries = self._visit_group(entries, VisitScope())
@@ -208,7 +207,7 @@ class EntryTraversal:
         """Return the trees of the shared entries, or those of the per-rank entries."""
         nodes = {}
         for name, value in entries.items():
-            with _tree.refusing_deep_nesting(name):
+            with tree.refusing_deep_nesting(name):
                 nodes[name] = self._visit(name, value, scope)
         self._visit_state_dicts()
         return nodes
@@ -219,12 +218,12 @@ class EntryTraversal:
             self._visit(key, value, VisitScope())
         elif objects.is_saved_by_parts(value) and id(value) not in seen_ids:
             seen_ids.add(id(value))
-            for name, child in _tree.without_scalars(_tree.items_of(value), _tree.attributes_of(value)):
+            for name, child in tree.without_scalars(tree.items_of(value), tree.attributes_of(value)):
                 self._visit_modules(f"{key}.{name}", child, seen_ids)
 
     def _visit(self, key: str, value: Any, scope: VisitScope) -> Any:
         """Return the tree node for a value. An object that occurs several times has a single node."""
-        if type(value) in _tree.SCALAR_TYPES:
+        if type(value) in tree.SCALAR_TYPES:
             return value
         if isinstance(value, torch.Tensor):
             return self._visit_tensor(key, value, scope)
@@ -248,10 +247,10 @@ class EntryTraversal:
             return self._visit_container(key, value, scope)
         if objects.is_stateful(value):
             return self._visit_stateful(key, value, scope)
-        if _tree.is_container(value) or (not scope.in_state_dict and objects.is_plain(value)):
+        if tree.is_container(value) or (not scope.in_state_dict and objects.is_plain(value)):
             return self._visit_container(key, value, scope)
         if scope.in_state_dict:
-            if self._inventory is None and _tree.is_immutable(value):
+            if self._inventory is None and tree.is_immutable(value):
                 self._check_definition(key, type(value))
             return value
         if type(value) is set or is_array(value) or is_random_generator(value):
@@ -271,16 +270,16 @@ class EntryTraversal:
             self.mutable[key] = container
             origin = self._origin_of(key, container)
 
-        items = _tree.items_of(container)
+        items = tree.items_of(container)
         if isinstance(items, dict):
             for name in items:
-                if type(name) not in _tree.SCALAR_TYPES:
+                if type(name) not in tree.SCALAR_TYPES:
                     self._check_immutable(f"a key of {key}", name, advice="Use names or numbers as keys")
             items = {name: self._visit(f"{key}.{name}", item, scope) for name, item in items.items()}
-        elif not _tree.are_scalars(items):
+        elif not tree.are_scalars(items):
             items = [self._visit(f"{key}.{index}", item, scope) for index, item in enumerate(items)]
 
-        attributes = _tree.attributes_of(container)
+        attributes = tree.attributes_of(container)
         attributes = {name: self._visit(f"{key}.{name}", item, scope) for name, item in attributes.items()}
         initial_names = self._inventory.attribute_names.get(origin) if self._inventory else None
 
@@ -296,7 +295,7 @@ class EntryTraversal:
             attributes=attributes,
             option=option,
             origin=origin,
-            is_own_namespace=_tree.is_own_namespace(container),
+            is_own_namespace=tree.is_own_namespace(container),
             deleted_attributes=initial_names.difference(attributes) if initial_names else frozenset(),
         )
 
@@ -352,7 +351,7 @@ class EntryTraversal:
             for parameter in objects.wrapped_parameters(value):
                 self._wrapped_parameters[memory_key(parameter)] = parameter
             self._wrapped_parameters.pop(None, None)
-            with _tree.refusing_deep_nesting(node.key):
+            with tree.refusing_deep_nesting(node.key):
                 node.state = self._visit(node.key, state, scope)
             self._visiting.remove(id(value))
 
@@ -423,7 +422,7 @@ class EntryTraversal:
         trained_ids = {
             id(parameter)
             for optimizer, node in self._optimizers
-            if _tree.belongs_to(node.key, self.entries)
+            if tree.belongs_to(node.key, self.entries)
             for group in optimizer.param_groups
             for parameter in group["params"]
         }
@@ -448,7 +447,7 @@ class EntryTraversal:
         for optimizer_key, groups in self.optimizer_parameters.items():
             later_leaves = itertools.chain(*later.optimizer_parameters[optimizer_key])
             for leaf, later_leaf in zip(itertools.chain(*groups), later_leaves, strict=True):
-                if leaf.key not in (_tree.UNNAMED_PARAMETER, later_leaf.key):
+                if leaf.key not in (tree.UNNAMED_PARAMETER, later_leaf.key):
                     return later_leaf.key
         return None
 
@@ -464,7 +463,7 @@ class EntryTraversal:
 
     def _describe_group(self, group: Mapping[str, Any]) -> list[Leaf]:
         """Return a `Leaf` for each parameter in an optimizer's parameter group, with the parameter's name as key."""
-        given_names = group.get("param_names") or [_tree.UNNAMED_PARAMETER] * len(group["params"])
+        given_names = group.get("param_names") or [tree.UNNAMED_PARAMETER] * len(group["params"])
         leaves = []
         for parameter, given_name in zip(group["params"], given_names, strict=True):
             name = self._parameter_names.get(id(parameter), given_name)
@@ -584,9 +583,9 @@ class EntryTraversal:
         elif isinstance(value, types.BuiltinFunctionType):
             if not isinstance(value.__self__, (types.ModuleType, type(None))):
                 _raise_unsupported_type(key, value, advice)
-        elif not _tree.is_immutable(value):
+        elif not tree.is_immutable(value):
             _raise_unsupported_type(key, value, advice)
-        elif type(value) not in _tree.SCALAR_TYPES:
+        elif type(value) not in tree.SCALAR_TYPES:
             self._check_definition(key, type(value))
 
     def _check_definition(self, key: str, definition: Any) -> None:
@@ -594,10 +593,10 @@ class EntryTraversal:
         if definition in self._checked_definitions:
             return
         self._checked_definitions.add(definition)
-        if _tree.is_importable(definition):
+        if tree.is_importable(definition):
             return
 
-        name = _tree.name_of(definition)
+        name = tree.name_of(definition)
         is_new = self._inventory is not None and self._inventory.definitions.get(name) is not definition
         if is_new or self.definitions.setdefault(name, definition) is not definition:
             raise StateError(

@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 
-from raylaunch.state import _tree
+from raylaunch.state._entries import tree
+from raylaunch.state._entries.tensors import Chunk
 from raylaunch.state._format import Definitions, Leaf, SmallTensor
-from raylaunch.state._tensors import Chunk
 
 #: State restores non-tensor values from the pickled structure. For users of `dcp.load`, a checkpoint also stores each
 #: value under its own key. DCP takes 0.3 ms per value, so these copies are omitted if an entry has more than this many.
@@ -70,7 +70,7 @@ class CapturedState:
         replicated = [chunk._replace(tensor=empty_tensor) for chunk in self.replicated]
         return replace(self, replicated=replicated, rank_local=[], skipped={})
 
-    def flat_entries(self, rank: int) -> Iterator[tuple[str, _tree.KeyPath, Any]]:
+    def flat_entries(self, rank: int) -> Iterator[tuple[str, tree.KeyPath, Any]]:
         """Yield the key, the path and the value of each item that a rank lists for readers that use plain DCP.
 
         Rank 0 lists its entries, and the first rank of each later stage adds the tensors of its modules. A `Leaf`
@@ -78,11 +78,11 @@ class CapturedState:
         """
         if rank not in (0, self.stage):
             return
-        for name, node in _tree.loads(self.structure, self.definitions).entries.items():
-            items = list(_tree.flatten({name: node}))
+        for name, node in tree.loads(self.structure, self.definitions).entries.items():
+            items = list(tree.flatten({name: node}))
             non_tensor_count = sum(not isinstance(value, Leaf) for _, value in items)
             has_gaps = non_tensor_count > MAX_FLAT_VALUES
-            for (key, value), path in zip(items, _tree.key_paths((name,), node), strict=True):
+            for (key, value), path in zip(items, tree.key_paths((name,), node), strict=True):
                 if isinstance(value, Leaf):
                     is_listed = rank == 0 or not value.key.startswith("raylaunch.")
                 else:

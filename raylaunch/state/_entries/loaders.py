@@ -16,12 +16,11 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from raylaunch._internal.failures.errors import StateError
-from raylaunch.state import _tree
-from raylaunch.state._data.seeding import nested_attributes
-from raylaunch.state._entries import objects
+from raylaunch.state._entries import objects, tree
 from raylaunch.state._entries.capture import EntryTraversal
 from raylaunch.state._entries.generators import derive_seed
-from raylaunch.state._messages import Messages
+from raylaunch.state._entries.seeding import nested_attributes
+from raylaunch.state._run.messages import Messages
 
 #: A subclass that overrides `__iter__` may have a repeatable order.
 _RANDOM_ITERATIONS = (RandomSampler.__iter__, SubsetRandomSampler.__iter__, WeightedRandomSampler.__iter__)
@@ -44,7 +43,7 @@ class StatefulLoaders:
     def register(self, traversal: EntryTraversal, names: Collection[str]) -> None:
         """Prepare the loaders in the new entries with the given names. Raise `StateError` for a random sampler."""
         for key, value in traversal.stateful.items():
-            if not (objects.is_loader(value) and _tree.belongs_to(key, names)):
+            if not (objects.is_loader(value) and tree.belongs_to(key, names)):
                 continue
             streams = [attribute for _, attribute in nested_attributes(value) if _is_hugging_face_stream(attribute)]
             for stream in streams:

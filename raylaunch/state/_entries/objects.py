@@ -22,9 +22,9 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from raylaunch._internal.failures.errors import StateError
+from raylaunch.state._entries.tensors import PLAIN_TYPES, is_sharded
+from raylaunch.state._entries.tree import UNNAMED_PARAMETER, attributes_of, is_container, is_immutable
 from raylaunch.state._format import Leaf, SavedContainer, SavedObject
-from raylaunch.state._tensors import PLAIN_TYPES, is_sharded
-from raylaunch.state._tree import UNNAMED_PARAMETER, attributes_of, is_container, is_immutable
 
 if TYPE_CHECKING:
     from torch.distributed.optim import ZeroRedundancyOptimizer

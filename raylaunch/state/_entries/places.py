@@ -20,17 +20,16 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Sampler
 
-from raylaunch.state import _tree
-from raylaunch.state._entries import objects
+from raylaunch.state._entries import objects, tree
 from raylaunch.state._entries.capture import is_array, is_random_generator
-from raylaunch.state._tensors import PLAIN_TYPES, is_sharded, local_shard
+from raylaunch.state._entries.tensors import PLAIN_TYPES, is_sharded, local_shard
 
 #: The search sees only this many items and attributes of an entry, besides those of modules.
 _SEARCH_LIMIT = 10_000
 #: The last items of a sequence have negative indices, and are searched even if the whole sequence exceeds the limit.
 _TAIL_LENGTH = 10
 #: A dead proxy raises an error even in `isinstance`.
-_SKIPPED_TYPES = _tree.SCALAR_TYPES | set(weakref.ProxyTypes)
+_SKIPPED_TYPES = tree.SCALAR_TYPES | set(weakref.ProxyTypes)
 _OPAQUE_TYPES = (torch.Tensor, Optimizer, DataLoader, Sampler, type, types.ModuleType)
 _MODULE_INTERNALS = frozenset(vars(nn.Module()))
 #: A module saves its plain attributes only if it overrides one of these methods.
@@ -59,10 +58,10 @@ class Place:
 
     def outline(self) -> Any:
         """For a container in a stateful object, return a value that changes if a part is added or replaced."""
-        if not (_tree.is_container(self.value) and self.is_in_stateful_object()):
+        if not (tree.is_container(self.value) and self.is_in_stateful_object()):
             return None
         length = len(self.value) if isinstance(self.value, list | dict | deque) else None
-        return length, [part if type(part) in _tree.SCALAR_TYPES else id(part) for _, part in self.parts]
+        return length, [part if type(part) in tree.SCALAR_TYPES else id(part) for _, part in self.parts]
 
     def assign(self, value: Any) -> None:
         """Put another object into this place, which must have an owner."""
@@ -114,7 +113,7 @@ def _search(entry: Place) -> Iterator[Place]:
         is_module = isinstance(value, nn.Module)
         if not _is_searched(value) or id(value) in seen_object_ids or not (remaining > 0 or is_module):
             continue
-        if not _tree.is_container(value):
+        if not tree.is_container(value):
             seen_object_ids.add(id(value))
         for is_attribute, parts in ((False, _items(value, limit=remaining)), (True, _attributes(value))):
             remaining -= 0 if is_module else len(parts)
@@ -127,7 +126,7 @@ def _search(entry: Place) -> Iterator[Place]:
 
 def _items(value: Any, *, limit: int) -> list[tuple[Any, Any]]:
     if isinstance(value, dict):
-        return list(itertools.islice(reversed(_tree.dict_base(value).items(value)), max(limit, 0)))
+        return list(itertools.islice(reversed(tree.dict_base(value).items(value)), max(limit, 0)))
     if not isinstance(value, list | tuple | deque):
         return []
     tail = list(zip(range(-1, -_TAIL_LENGTH - 1, -1), reversed(value), strict=False))
@@ -137,7 +136,7 @@ def _items(value: Any, *, limit: int) -> list[tuple[Any, Any]]:
 
 def _attributes(value: Any) -> list[tuple[str, Any]]:
     if not isinstance(value, nn.Module):
-        return list(_tree.attributes_of(value).items())
+        return list(tree.attributes_of(value).items())
     namespace = vars(value)
     attributes = [*namespace["_parameters"].items(), *namespace["_buffers"].items(), *namespace["_modules"].items()]
     if any(getattr(type(value), name) is not getattr(nn.Module, name) for name in _SAVING_METHODS):
@@ -153,6 +152,6 @@ def _is_searched(value: Any) -> bool:
 def _is_mutable(value: Any) -> bool:
     if isinstance(value, torch.Tensor):
         return is_sharded(value) or (type(value) in PLAIN_TYPES and value.layout is torch.strided)
-    if _tree.is_container(value):
+    if tree.is_container(value):
         return not isinstance(value, tuple)
     return type(value) is set or is_array(value) or is_random_generator(value)

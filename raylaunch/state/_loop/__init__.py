@@ -32,10 +32,10 @@ Each file uses only the files below it. The objects form no reference cycle, so 
     saving.py      saves at a boundary, at the end, for a pause, and before a refusal
     agreement.py   refuses a call that only some ranks make
     counter.py     counts a step that has finished or was interrupted
-    checks.py      notices mistakes in the program's steps
-    partial_batches.py  refuses an update from only a part of a step's batches
+    checks.py      calls the checks of the program's steps
     loaders.py     keeps the loaders' positions, and hands out the batches that count no steps
-    replay.py      restores the random numbers, and replays an epoch's prologue
+    replay/        restores the random numbers, and replays an epoch's prologue
+    training_stages.py  refuses another seed for a complete training, unless a later stage has followed it
     status.py      records where the loop is
     unwinding.py   tells a `break` from an exception
 """

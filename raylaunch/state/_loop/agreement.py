@@ -6,8 +6,8 @@ from typing import NoReturn
 
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._loop.status import LoopPhase, LoopStatus
-from raylaunch.state._messages import announce_long_wait
-from raylaunch.state._peers import PeerGroup
+from raylaunch.state._run.messages import announce_long_wait
+from raylaunch.state._run.peers import PeerGroup
 
 
 def require_same_step(action: str, *, status: LoopStatus, peers: PeerGroup, timeout: float) -> None:

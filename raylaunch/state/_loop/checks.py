@@ -11,16 +11,16 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from raylaunch._client import Client
 from raylaunch._deadlines import Deadline
 from raylaunch._internal.private_apis import torch_private
-from raylaunch.state._entries.contents import StateContents
-from raylaunch.state._entries.omissions import OmissionCheck
-from raylaunch.state._entries.outline import Outline
+from raylaunch.state._checks.entries.outline import Outline
+from raylaunch.state._checks.updates.omissions import OmissionCheck
+from raylaunch.state._checks.updates.partial_batches import PartialBatches
+from raylaunch.state._checks.updates.unused_state import UnusedStateCheck, cancel_all_checks
 from raylaunch.state._format import NO_LOOP
-from raylaunch.state._loop.partial_batches import PartialBatches
 from raylaunch.state._loop.saving import FIRST_STEPS
 from raylaunch.state._loop.status import LoopStatus
-from raylaunch.state._messages import FRESH_START_ADVICE, Messages
-from raylaunch.state._run_link import is_first_generation, is_new_run
-from raylaunch.state._unused import UnusedStateCheck, cancel_all_checks
+from raylaunch.state._run.messages import FRESH_START_ADVICE, Messages
+from raylaunch.state._run.run_link import is_new_run
+from raylaunch.state._saving.contents import StateContents
 
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
@@ -50,7 +50,7 @@ class StepChecks:
         self.omissions = OmissionCheck(
             [contents.entries, contents.per_rank],
             messages=messages,
-            searches=rank == 0 and is_first_generation() and self._is_new_training,
+            searches=rank == 0 and is_new_run() and self._is_new_training,
             after_update=self.partial_batches.after_update,
         )
         self.unused_state = UnusedStateCheck(contents, messages=messages)
@@ -129,7 +129,7 @@ class StepChecks:
         """Check the current step, before it is counted."""
         if not self.omissions.has_updated_entries:
             parameters = self._contents.warn_about_pending_gradients()
-            if is_first_generation() and not self._contents.is_driven:
+            if is_new_run() and not self._contents.is_driven:
                 self.omissions.watch_gradient(parameters)
         self.omissions.finish_step(may_save_position=bool(self._sources or self._contents.per_rank))
 
@@ -137,7 +137,7 @@ class StepChecks:
         if step == self._status.resumed_step > 0:  # The program may have asked for its shard during this step.
             self._warn_about_plain_shards()
         is_first_step = self._is_new_training and step == self._status.resumed_step
-        if is_first_step and is_first_generation() and not self._contents.is_driven:
+        if is_first_step and is_new_run() and not self._contents.is_driven:
             self._refuse_half_read_shards()
             self._warn_about_shrink()
         if step + 1 >= self._status.resumed_step + FIRST_STEPS:

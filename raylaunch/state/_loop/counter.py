@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from raylaunch._client import CostMeter
-from raylaunch.state._entries.contents import StateContents
 from raylaunch.state._loop.checks import StepChecks
 from raylaunch.state._loop.loaders import Loaders
 from raylaunch.state._loop.status import EpochSection, LoopStatus
+from raylaunch.state._saving.contents import StateContents
 
 
 class StepCounter:

@@ -9,17 +9,17 @@ from dataclasses import replace
 import torch
 
 from raylaunch._internal.failures.errors import StateError
+from raylaunch.state._checks.updates.unused_state import cancel_all_checks
 from raylaunch.state._loop.agreement import require_same_step
 from raylaunch.state._loop.checks import StepChecks
 from raylaunch.state._loop.counter import StepCounter
 from raylaunch.state._loop.loaders import Loaders
 from raylaunch.state._loop.saving import PAUSE_ADVICE, Saving
 from raylaunch.state._loop.status import EpochSection, LoopPhase, LoopStatus
-from raylaunch.state._messages import Messages
-from raylaunch.state._peers import PeerGroup
-from raylaunch.state._retention import Kind
-from raylaunch.state._saver import Saver
-from raylaunch.state._unused import cancel_all_checks
+from raylaunch.state._run.messages import Messages
+from raylaunch.state._run.peers import PeerGroup
+from raylaunch.state._saving.retention import Kind
+from raylaunch.state._saving.saver import Saver
 
 
 class Ending:

@@ -13,8 +13,8 @@ from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._data.batches import BatchSource
 from raylaunch.state._format import LoaderPosition
 from raylaunch.state._loop.status import EpochSection, LoopPhase, LoopStatus
-from raylaunch.state._messages import FRESH_START_ADVICE, announce_long_wait
-from raylaunch.state._peers import PeerGroup
+from raylaunch.state._run.messages import FRESH_START_ADVICE, announce_long_wait
+from raylaunch.state._run.peers import PeerGroup
 
 if TYPE_CHECKING:
     from raylaunch.state._data.shards import ShardSource

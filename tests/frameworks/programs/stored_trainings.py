@@ -118,7 +118,7 @@ def with_lightning(path, crash_step=None):
 TRAININGS = {"transformers": with_trainer, "lightning": with_lightning}
 
 if __name__ == "__main__":
-    from raylaunch.state._saver import Saver
+    from raylaunch.state._saving.saver import Saver
 
     # A periodic checkpoint is written in the background, so the crash would find it at an arbitrary step.
     Saver.save_if_due = lambda saver, *place, **_: saver.save_now(*place, must_succeed=True)

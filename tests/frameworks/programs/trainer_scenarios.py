@@ -27,8 +27,8 @@ from raylaunch._internal.core.rank.current import step_loop
 from raylaunch.integrations import transformers as integration
 from raylaunch.integrations._resume_trainer import patch_trainer
 from raylaunch.integrations.transformers import _support
-from raylaunch.state import _pacing, _schedule
-from raylaunch.state._checkpoints.checksums import BLOCK_BYTES
+from raylaunch.state._saving import pacing, schedule
+from raylaunch.state._saving.checkpoints.checksums import BLOCK_BYTES
 from tests.frameworks.programs.training import skip_deepspeed_compilation
 
 #: The logged values that depend on the clock.
@@ -427,7 +427,7 @@ def run(
             saves = len(list(folder.glob("out/_raylaunch-fallback/checkpoint-*")))
             return (trainer.state.global_step + saves) * step_seconds / (1 + trainer.args.process_index)
 
-        _pacing.time = _schedule.time = types.SimpleNamespace(monotonic=age)
+        pacing.time = schedule.time = types.SimpleNamespace(monotonic=age)
 
     def note_samples(module: Any, _args: Any, inputs: dict[str, Any]) -> None:
         if module.training:

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 import raylaunch
-from raylaunch.state import _tree
+from raylaunch.state._entries import tree
 
 
 class Sample(NamedTuple):
@@ -71,9 +71,9 @@ def worker(folder, config, saved_state):  # Ray's own `__main__` has this name t
     gathered = [None, None]
     dist.all_gather_object(gathered, config)
     assert gathered == [config, config]
-    assert _tree.loads(_tree.dumps(config, {}), {}) == config
+    assert tree.loads(tree.dumps(config, {}), {}) == config
     assert "_ = Unmentioned" in load_error(torch.load, folder / "other.pt", weights_only=False)
-    assert "_ = Unmentioned" in load_error(_tree.loads, saved_state, {})
+    assert "_ = Unmentioned" in load_error(tree.loads, saved_state, {})
     method = ("fork", "spawn")[dist.get_rank()]
     loader = torch.utils.data.DataLoader(Data(), None, num_workers=1, timeout=100, multiprocessing_context=method)
     return list(loader), config
@@ -83,7 +83,7 @@ if __name__ == "__main__":
     folder = Path(sys.argv[1])
     config = OnlyInArgs(Mode.FAST)
     torch.save(Unmentioned(), folder / "other.pt")
-    arguments = folder, config, _tree.dumps(Unmentioned(), {})
+    arguments = folder, config, tree.dumps(Unmentioned(), {})
     result = raylaunch.run(worker, args=arguments, num_workers=2, spares=0, max_restarts=0, log_dir=folder)
     for samples, returned in result:
         assert [(type(sample), sample.x) for sample in samples] == [(Sample, 0), (Sample, 1)]

@@ -66,7 +66,7 @@ def deadlocked_after_its_own_loop():
     time.sleep(1000)
 
 def hung_during_a_stalled_write():
-    from raylaunch.state._checkpoints.storage import CheckpointStore
+    from raylaunch.state._saving.checkpoints.storage import CheckpointStore
     write = CheckpointStore.write
     os.mkfifo(OUT / "storage")
     CheckpointStore.write = lambda *arguments: (say("writing"), (OUT / "storage").read_text(), write(*arguments))

@@ -132,7 +132,7 @@ def test_slow_storage_does_not_look_like_a_hang(one_node, start, bucket, monkeyp
         num_workers=2,
         timeouts=raylaunch.Timeouts(hang=4),
         max_restarts=0,
-        **light_forks("tests.integration.programs.counting", "raylaunch.state._loading", "s3fs"),
+        **light_forks("tests.integration.programs.counting", "raylaunch.state._saving.loading", "s3fs"),
     )
     assert list(run.result()) == [3, 3]
     assert not run.events("RankIdle")
@@ -143,7 +143,7 @@ def test_slow_storage_does_not_look_like_a_hang(one_node, start, bucket, monkeyp
 WITH_PEAKS = """
 import time, torch, raylaunch
 from raylaunch._client import Client
-from raylaunch.state._snapshots import memory
+from raylaunch.state._saving.snapshots import memory
 
 memory.free_memory = lambda: (10**9, 7 * 10**9)
 node_memory = Client().memory

@@ -49,7 +49,9 @@ say("exported")
 """
 
 #: Forks that share all their imports. Sharded tensors need `torch._dynamo`, which comes with "torch".
-FORKS = light_forks("torch._dynamo", __name__, "raylaunch.state._loading", "raylaunch.state._checkpoints.storage")
+FORKS = light_forks(
+    "torch._dynamo", __name__, "raylaunch.state._saving.loading", "raylaunch.state._saving.checkpoints.storage"
+)
 #: Each rank fills a node, and the run grows without delay. A wrong value in the state ends the run.
 ELASTIC = {
     "resources_per_worker": {"CPU": 2},

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from raylaunch.state._experiment import data
+from raylaunch.state._checks.experiment import data
 from tests.helpers.forked_ranks import PRELOAD, SAMPLE_SECONDS, Cluster
 
 

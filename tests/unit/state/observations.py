@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from raylaunch import StateError
-from raylaunch.state._checkpoints import storage
+from raylaunch.state._saving.checkpoints import storage
 
 
 def first_step(outcomes) -> int:

@@ -16,11 +16,11 @@ from __future__ import annotations
 import random
 from unittest import mock
 
-from raylaunch.state._candidates import CheckpointId
-from raylaunch.state._checkpoints import directories
-from raylaunch.state._checkpoints.checksums import CommitMarker, FileChecksums
-from raylaunch.state._checkpoints.root import DirectoryEntry
-from raylaunch.state._messages import Messages
+from raylaunch.state._run.messages import Messages
+from raylaunch.state._saving.candidates import CheckpointId
+from raylaunch.state._saving.checkpoints import directories
+from raylaunch.state._saving.checkpoints.checksums import CommitMarker, FileChecksums
+from raylaunch.state._saving.checkpoints.root import DirectoryEntry
 
 KINDS = {"leaves": "regular", "completes": "permanent"}
 

@@ -6,7 +6,7 @@ import importlib
 MODULES = (
     "torchdata.stateful_dataloader",
     "s3fs",
-    "raylaunch.state._loading",
+    "raylaunch.state._saving.loading",
     "tests.unit.state.loops",
     "tests.unit.state.observations",
 )

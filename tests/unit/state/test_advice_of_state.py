@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 import raylaunch
-from raylaunch.state._checkpoints import storage
+from raylaunch.state._saving.checkpoints import storage
 from tests.unit.state.observations import error_of
 
 

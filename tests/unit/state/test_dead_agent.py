@@ -13,7 +13,7 @@ import torch.distributed as dist
 
 import raylaunch
 from raylaunch._internal.core.protocol.agent_socket import AGENT_SOCKET, SNAPSHOTS
-from raylaunch.state._snapshots import memory
+from raylaunch.state._saving.snapshots import memory
 
 #: In this step, a tensor outgrows the part that holds it.
 GROWS_IN_STEP = 4

@@ -17,8 +17,8 @@ from raylaunch._internal.core.coordinator.repeated_errors import ErrorHistory
 from raylaunch._internal.failures.classification import ending_of
 from raylaunch._internal.failures.endings import Failure
 from raylaunch._internal.failures.errors import NotFiniteError
-from raylaunch.state._checkpoints.storage import CheckpointStore
-from raylaunch.state._tensors import local_shard
+from raylaunch.state._entries.tensors import local_shard
+from raylaunch.state._saving.checkpoints.storage import CheckpointStore
 from tests.helpers.trainings import AppState, train
 from tests.unit.state.observations import error_of, steps_in
 

@@ -11,9 +11,9 @@ import pytest
 import torch
 
 import raylaunch
-from raylaunch.state._checkpoints import hints
-from raylaunch.state._checkpoints.checksums import BLOCK_BYTES, CommitMarker
-from raylaunch.state._checkpoints.directories import COMMIT_MARKER
+from raylaunch.state._saving.checkpoints import hints
+from raylaunch.state._saving.checkpoints.checksums import BLOCK_BYTES, CommitMarker
+from raylaunch.state._saving.checkpoints.directories import COMMIT_MARKER
 
 PAGES = 1024
 

@@ -13,10 +13,10 @@ from fsspec.spec import AbstractBufferedFile
 
 import raylaunch
 from raylaunch._internal.failures.errors import CheckpointError
-from raylaunch.state._checkpoints import checksums, records, root, storage
-from raylaunch.state._entries.contents import StateContents
-from raylaunch.state._messages import Messages
-from raylaunch.state._tensors import Chunk, TensorLayout
+from raylaunch.state._entries.tensors import Chunk, TensorLayout
+from raylaunch.state._run.messages import Messages
+from raylaunch.state._saving.checkpoints import checksums, records, root, storage
+from raylaunch.state._saving.contents import StateContents
 
 pytestmark = pytest.mark.filterwarnings("ignore:TypedStorage is deprecated", "ignore:torch.distributed is disabled")
 

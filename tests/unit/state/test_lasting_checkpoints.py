@@ -15,16 +15,16 @@ import torch.distributed as dist
 from raylaunch import CheckpointError, PlannedExit, State, StateError, get_context
 from raylaunch._internal.core.protocol.commands import Notify
 from raylaunch._internal.core.protocol.control_page import write_notice
-from raylaunch.state import _saver
-from raylaunch.state._checkpoints import root
-from raylaunch.state._checkpoints.files import CheckpointFiles
+from raylaunch.state._saving import saver
+from raylaunch.state._saving.checkpoints import root
+from raylaunch.state._saving.checkpoints.files import CheckpointFiles
 from tests.helpers.forked_ranks import become_a_rank
 from tests.unit.state.counters import new_state, resumed_step, train
 
 
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch):
-    monkeypatch.setattr(_saver, "REPEAT_SECONDS", 0)
+    monkeypatch.setattr(saver, "REPEAT_SECONDS", 0)
 
 
 def kinds(path):

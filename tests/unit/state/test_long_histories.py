@@ -6,7 +6,7 @@ import fsspec
 import pytest
 
 import raylaunch
-from raylaunch.state._checkpoints.root import StorageRoot
+from raylaunch.state._saving.checkpoints.root import StorageRoot
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 import raylaunch
 from raylaunch._internal.core.rank.current import step_loop
-from raylaunch.state import _messages, _peers
+from raylaunch.state._run import messages, peers
 from tests.helpers.forked_ranks import become_a_rank
 from tests.helpers.recipes import recipe, run_recipe
 from tests.helpers.trainings import die
@@ -343,13 +343,13 @@ def test_a_join_around_the_loop_names_the_wait(cluster, ends_by, steps):
         model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
         state = raylaunch.State({"model": model}, overhead="every_step")
         is_short = dist.get_rank() == 0
-        _messages.LONG_WAIT_SECONDS = _peers.LONG_WAIT_SECONDS = 1.0
+        messages.LONG_WAIT_SECONDS = peers.LONG_WAIT_SECONDS = 1.0
 
         def warn_and_end_the_hang(self, text, *, topic):
             self.warn(text)
             die()
 
-        _messages.Messages.warn_once_per_run = warn_and_end_the_hang
+        messages.Messages.warn_once_per_run = warn_and_end_the_hang
         with model.join():
             for step in state.steps(steps if is_short and ends_by == "total" else 9):
                 if is_short and step == steps:
@@ -367,7 +367,7 @@ def test_a_join_inside_a_step_resumes_exactly(cluster):
         torch.manual_seed(0)
         model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
         optimizer = torch.optim.Adam(model.parameters())
-        _peers.LONG_WAIT_SECONDS = 0.001  # A wait that has been announced must still deliver its result.
+        peers.LONG_WAIT_SECONDS = 0.001  # A wait that has been announced must still deliver its result.
         with raylaunch.State({"model": model}, per_rank={"optimizer": optimizer}, overhead="every_step") as state:
             for _ in state.steps(5):
                 with model.join():

@@ -17,9 +17,9 @@ from torch.utils.data import DataLoader
 
 import raylaunch
 from raylaunch._client import Client
-from raylaunch.state._checkpoints import storage
-from raylaunch.state._saver import Saver
-from raylaunch.state._snapshots import parts
+from raylaunch.state._saving.checkpoints import storage
+from raylaunch.state._saving.saver import Saver
+from raylaunch.state._saving.snapshots import parts
 from tests.helpers.harness import eventually
 from tests.helpers.trainings import die
 from tests.unit.state.observations import error_of, steps_in

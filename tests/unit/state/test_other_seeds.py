@@ -10,7 +10,8 @@ import torch.distributed as dist
 import raylaunch
 from raylaunch import StateError
 from raylaunch._internal.core.coordinator.run import Run
-from raylaunch.state._experiment import seeds
+from raylaunch.state._checks.experiment import seeds
+from raylaunch.state._loop import training_stages
 
 
 @pytest.fixture(autouse=True)
@@ -57,7 +58,7 @@ def test_a_program_that_draws_its_seed_continues_and_extends_its_training(tmp_pa
 def test_a_program_with_stages_may_draw_its_seed(tmp_path, monkeypatch):
     train(tmp_path, 1, total=2)
     train(tmp_path, total=5, pause_at=2)
-    monkeypatch.setattr("raylaunch.state._run_link._totals_by_path", {})
+    monkeypatch.setattr("raylaunch.state._run.run_link._totals_by_path", {})
     train(tmp_path, 2, total=2)
     assert train(tmp_path, total=5) == train(None, 1, total=5)
 
@@ -109,7 +110,7 @@ def test_a_later_phase_does_not_take_the_seed_of_a_resize_for_a_choice(cluster, 
 
 def stages(folder, seed, *, names=("first", "second", "third"), pause_in=None, **options):
     """Run a job with a stage for each name, as a new process would."""
-    seeds._stages = seeds._Stages()
+    training_stages._stages = training_stages._Stages()
     seeds._restored_seed = None
     torch.manual_seed(seed)
     results = []
@@ -135,8 +136,8 @@ def test_a_drawn_seed_is_refused_only_when_all_stages_are_complete(tmp_path):
 def test_another_seed_is_refused_when_all_stages_on_one_path_are_complete(tmp_path, monkeypatch):
     train(tmp_path, 1, total=2)
     train(tmp_path, total=5)
-    monkeypatch.setattr("raylaunch.state._run_link._totals_by_path", {})
-    monkeypatch.setattr(seeds, "_stages", seeds._Stages())
+    monkeypatch.setattr("raylaunch.state._run.run_link._totals_by_path", {})
+    monkeypatch.setattr(training_stages, "_stages", training_stages._Stages())
     train(tmp_path, 2, total=2)
     with pytest.raises(StateError, match=r"was 1.* 2 "):
         train(tmp_path, total=5)
@@ -159,7 +160,7 @@ def test_a_copy_of_a_stage_is_no_stage(tmp_path):
 
 def test_saves_below_a_skipped_loop_do_not_displace_the_note_of_a_stage(tmp_path):
     def job(seed, pause_at):
-        seeds._stages = seeds._Stages()
+        training_stages._stages = training_stages._Stages()
         torch.manual_seed(seed)
         with raylaunch.State({}, path=tmp_path / "first", keep=1) as state:
             list(state.steps(2))

@@ -14,7 +14,7 @@ from torch.distributed.fsdp import fully_shard
 
 import raylaunch
 from raylaunch import StateError
-from raylaunch.state._experiment import settings
+from raylaunch.state._checks.experiment import settings
 
 
 class Custom(nn.Module):

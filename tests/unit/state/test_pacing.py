@@ -12,9 +12,9 @@ import torch.distributed as dist
 
 import raylaunch
 from raylaunch._client import wait_until
-from raylaunch.state import _pacing, _saver, _schedule
-from raylaunch.state._peers import PeerGroup
-from raylaunch.state._snapshots import memory
+from raylaunch.state._run.peers import PeerGroup
+from raylaunch.state._saving import pacing, saver, schedule
+from raylaunch.state._saving.snapshots import memory
 from tests.helpers.trainings import die
 
 
@@ -23,12 +23,12 @@ from tests.helpers.trainings import die
     [(0.3, 1, 0.03, 10), (0.25, 3600, 0.03, 60), (0.25, 3600, 0.001, 250), (0.5, 3600, "every_step", 0)],
 )
 def test_overhead_limits_the_pace_of_snapshots(duration, age, overhead, seconds):
-    assert _pacing.snapshot_interval(duration, age=age, overhead=overhead) == pytest.approx(seconds)
+    assert pacing.snapshot_interval(duration, age=age, overhead=overhead) == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize(("duration", "age", "seconds"), [(None, 0, 600), (2, 0, 120), (200, 5400, 2400)])
 def test_the_fallback_assumes_an_hour_plus_twice_the_age(duration, age, seconds):
-    assert _pacing.fallback_interval(duration, age=age) == pytest.approx(seconds)
+    assert pacing.fallback_interval(duration, age=age) == pytest.approx(seconds)
 
 
 def steps_of_snapshots():
@@ -36,7 +36,7 @@ def steps_of_snapshots():
     now = 1e6 * dist.get_rank()
     step = 0
     snapshots = []
-    _saver.time = _schedule.time = _pacing.time = types.SimpleNamespace(monotonic=lambda: now, time=lambda: now)
+    saver.time = schedule.time = pacing.time = types.SimpleNamespace(monotonic=lambda: now, time=lambda: now)
 
     class SlowEntry:
         def state_dict(self):
@@ -76,9 +76,9 @@ def train_on_a_slow_network(mirror_seconds, *, last_step=None, **options):
     checkpoints = {}
     durations = itertools.chain(mirror_seconds, itertools.repeat(mirror_seconds[-1]))
     clock = types.SimpleNamespace(monotonic=lambda: now, time=lambda: now)
-    _saver.time = _schedule.time = _pacing.time = memory.time = clock
+    saver.time = schedule.time = pacing.time = memory.time = clock
     receive = PeerGroup.receive
-    copy_to_host = _saver._copy_to_host
+    copy_to_host = saver._copy_to_host
 
     def slow_receive(peers, tensor, rank, tag=0):
         nonlocal mirror_ends_at
@@ -94,11 +94,11 @@ def train_on_a_slow_network(mirror_seconds, *, last_step=None, **options):
 
     def threads_are_idle():
         jobs = state._loop._saver
-        is_voting = _saver._is_running(jobs._pending_vote) and now >= mirror_ends_at
-        return not is_voting and not _saver._is_running(jobs._pending_checkpoint)
+        is_voting = saver._is_running(jobs._pending_vote) and now >= mirror_ends_at
+        return not is_voting and not saver._is_running(jobs._pending_checkpoint)
 
     PeerGroup.receive = slow_receive
-    _saver._copy_to_host = observe_copy
+    saver._copy_to_host = observe_copy
     state = raylaunch.State({}, per_rank={"count": torch.zeros(1)}, **options)
     steps = state.steps(99)
     for step in itertools.islice(steps, 60):

@@ -13,8 +13,8 @@ import pytest
 
 import raylaunch
 from raylaunch import PlannedExit, State, StateError
-from raylaunch.state._checkpoints import storage
-from raylaunch.state._checkpoints.directories import DirectoryManager
+from raylaunch.state._saving.checkpoints import storage
+from raylaunch.state._saving.checkpoints.directories import DirectoryManager
 from tests.unit.state.counters import finish, new_state, resumed_step, save_at, train
 from tests.unit.state.path_model import find_violations
 

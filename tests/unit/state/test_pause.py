@@ -12,7 +12,7 @@ import torch.distributed as dist
 import raylaunch
 from raylaunch import CheckpointError, PlannedExit, StateError
 from raylaunch._internal.core.protocol.events import StateAction
-from raylaunch.state._checkpoints.storage import CheckpointStore
+from raylaunch.state._saving.checkpoints.storage import CheckpointStore
 from tests.unit.state.loops import Noisy, Trainer, epochs_with_evaluation
 from tests.unit.state.observations import error_of
 

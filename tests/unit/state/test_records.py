@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.utils.serialization import config
 
-from raylaunch.state._checkpoints import records
+from raylaunch.state._saving.checkpoints import records
 
 pytestmark = pytest.mark.matrix
 

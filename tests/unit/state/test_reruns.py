@@ -8,8 +8,8 @@ import torch
 
 import raylaunch
 from raylaunch._internal.core.coordinator.run import Run
-from raylaunch.state import _run_link
 from raylaunch.state._loop import checks
+from raylaunch.state._run import run_link
 from tests.unit.state.observations import error_of
 
 
@@ -37,7 +37,7 @@ def test_a_shorter_training_does_not_get_the_weights_of_a_longer_one(tmp_path, f
 
 def test_a_new_run_may_repeat_the_stages_of_one_program_but_not_an_earlier_job(tmp_path, monkeypatch):
     def job(*totals):
-        monkeypatch.setattr(_run_link, "_totals_by_path", {})  # Each job is a new process.
+        monkeypatch.setattr(run_link, "_totals_by_path", {})  # Each job is a new process.
         return [train(tmp_path, total=total)[1] for total in totals]
 
     assert job(2, 3) == [2, 1]
@@ -63,7 +63,7 @@ def test_a_restart_continues_a_training_that_an_earlier_generation_has_accepted(
 
 def test_a_restart_stays_one_for_a_new_agent_and_after_a_peek_at_another_path(cluster, tmp_path):
     def run(length):
-        _run_link.is_restart = lambda: length > 4 and torch.distributed.get_rank() == 0  # As under torchrun.
+        run_link.is_restart = lambda: length > 4 and torch.distributed.get_rank() == 0  # As under torchrun.
         with raylaunch.State({}, path=tmp_path / "run") as state:
             raylaunch.State.peek(tmp_path / "teacher")
             batches = state.loader(range(length), 2).endless()

@@ -16,7 +16,7 @@ from raylaunch._internal.core.coordinator.run import Run
 from raylaunch._internal.core.rank import seeds
 from raylaunch._internal.core.system.env import SEED
 from raylaunch.integrations._calls import call_suffix, record_call
-from raylaunch.state._run_link import RunLink
+from raylaunch.state._run.run_link import RunLink
 from tests.unit.state.loops import epochs_with_evaluation
 from tests.unit.state.observations import error_of
 

@@ -17,9 +17,9 @@ import torch
 from fsspec.implementations.memory import MemoryFileSystem
 
 import raylaunch
-from raylaunch.state._checkpoints.storage import CheckpointStore
-from raylaunch.state._entries.contents import StateContents
-from raylaunch.state._schedule import Schedule
+from raylaunch.state._saving.checkpoints.storage import CheckpointStore
+from raylaunch.state._saving.contents import StateContents
+from raylaunch.state._saving.schedule import Schedule
 from tests.helpers.recipes import Training, recipe, run_recipe, values_of
 from tests.helpers.trainings import InjectedError
 from tests.unit.state.counters import new_state, resumed_step, train

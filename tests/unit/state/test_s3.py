@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 import raylaunch
-from raylaunch.state._checkpoints import root, storage
+from raylaunch.state._saving.checkpoints import root, storage
 from tests.helpers.trainings import die, train
 from tests.unit.state import counters
 from tests.unit.state.observations import error_of, first_step

@@ -19,7 +19,7 @@ from torch.utils.data import Dataset, Subset
 
 import raylaunch
 from raylaunch import StateError
-from raylaunch.state._experiment import data
+from raylaunch.state._checks.experiment import data
 
 ROWS = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
 
@@ -146,7 +146,7 @@ def test_a_data_set_that_takes_a_lock_is_still_compared(tmp_path):
 def test_ranks_whose_sets_have_other_orders_are_refused(tmp_path, order, is_refused):
     program = f"""
 import raylaunch, torch.distributed as dist
-from raylaunch.state._experiment import data
+from raylaunch.state._checks.experiment import data
 data.SAMPLE_SECONDS = 30
 dist.init_process_group("gloo")
 raylaunch.State({{}}).loader([int(name) for name in {order}({{str(number) for number in range(200)}})], 8)

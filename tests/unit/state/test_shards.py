@@ -12,8 +12,8 @@ import torch
 import raylaunch
 from raylaunch import StateError
 from raylaunch.state._format import DataOrder
-from raylaunch.state._messages import Messages
-from raylaunch.state._peers import PeerGroup
+from raylaunch.state._run.messages import Messages
+from raylaunch.state._run.peers import PeerGroup
 
 pytestmark = pytest.mark.frameworks
 

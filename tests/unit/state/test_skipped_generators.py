@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 
 import raylaunch
-from raylaunch.state import _run_link
+from raylaunch.state._run import run_link
 
 
 def draws_between_stages(first_path, second_path, *, pauses):
@@ -41,5 +41,5 @@ def test_a_resize_in_the_second_stage_keeps_each_ranks_draws(cluster, tmp_path, 
 
 def test_an_earlier_stage_on_the_same_path_leaves_its_own_generators(tmp_path, monkeypatch):
     expected = draws_between_stages(tmp_path, tmp_path, pauses=True)
-    monkeypatch.setattr(_run_link, "_totals_by_path", {})  # The next job is a new process.
+    monkeypatch.setattr(run_link, "_totals_by_path", {})  # The next job is a new process.
     assert draws_between_stages(tmp_path, tmp_path, pauses=False) == expected

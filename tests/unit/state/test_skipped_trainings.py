@@ -8,7 +8,7 @@ import torch
 
 import raylaunch
 from raylaunch import StateError
-from raylaunch.state._experiment import seeds
+from raylaunch.state._loop import training_stages
 
 
 def train(path, *, total=10, save_at=(), break_at=None, pause_at=None, **options):
@@ -53,7 +53,7 @@ def test_another_break_is_skipped(tmp_path, caplog, save_at, break_at):
 def test_save_and_break_is_skipped_if_a_later_stage_has_begun(tmp_path, monkeypatch):
     result = train(tmp_path / "first", save_at=[2], break_at=2)
     train(tmp_path / "second", pause_at=1)
-    monkeypatch.setattr(seeds, "_stages", seeds._Stages())
+    monkeypatch.setattr(training_stages, "_stages", training_stages._Stages())
     assert train(tmp_path / "first") == result
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylaunch.state._candidates import (
+from raylaunch.state._saving.candidates import (
     CheckpointId,
     PartLabel,
     SnapshotId,

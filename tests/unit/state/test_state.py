@@ -25,12 +25,12 @@ from raylaunch._internal.core.coordinator.run import Run
 from raylaunch._internal.core.protocol.control_page import read_steps
 from raylaunch._internal.core.rank.current import step_loop
 from raylaunch._internal.core.rank.progress import StepCounter
-from raylaunch.state import _saver, _schedule
-from raylaunch.state._checkpoints import storage
-from raylaunch.state._entries.contents import StateContents
-from raylaunch.state._messages import Messages
-from raylaunch.state._peers import PeerGroup
-from raylaunch.state._snapshots import memory, parts, reader
+from raylaunch.state._run.messages import Messages
+from raylaunch.state._run.peers import PeerGroup
+from raylaunch.state._saving import saver, schedule
+from raylaunch.state._saving.checkpoints import storage
+from raylaunch.state._saving.contents import StateContents
+from raylaunch.state._saving.snapshots import memory, parts, reader
 from tests.helpers.trainings import BATCH, SAMPLES, die, dies_at, train
 from tests.unit.state.observations import error_of, first_step, steps_in
 
@@ -287,9 +287,9 @@ def saves_with_durations(path, durations, interval=100):
     clock = types.SimpleNamespace(
         monotonic=lambda: 1e6 * rank + elapsed * (1 + rank / 100), time=lambda: 1e9 - rank * elapsed
     )
-    _saver.time = _schedule.time = clock
-    _saver.snapshot_interval = lambda *_, **__: 10.0
-    _saver.pause_after_mirror = lambda _: 0.0  # A mirror takes no time on these clocks.
+    saver.time = schedule.time = clock
+    saver.snapshot_interval = lambda *_, **__: 10.0
+    saver.pause_after_mirror = lambda _: 0.0  # A mirror takes no time on these clocks.
     snapshots = []
     seal = memory.SnapshotStore.seal
     memory.SnapshotStore.seal = lambda self, step: (snapshots.append(step), seal(self, step))
@@ -326,7 +326,7 @@ def timed(overhead: float, snapshots: int):
 
     Returns the steps of the snapshots, the seconds in and between all steps, and what State has measured.
     """
-    _saver.generation_age = lambda: 0.0  # In a new generation, only `overhead` limits the snapshots.
+    saver.generation_age = lambda: 0.0  # In a new generation, only `overhead` limits the snapshots.
     state = raylaunch.State({}, per_rank={"weight": torch.zeros(4_000_000)}, overhead=overhead)
     taken, seal = [], memory.SnapshotStore.seal
     memory.SnapshotStore.seal = lambda self, step: (taken.append(step), seal(self, step))

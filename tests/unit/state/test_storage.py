@@ -29,7 +29,7 @@ from torch.distributed.fsdp import fully_shard
 import raylaunch
 from raylaunch._internal.failures.classification import ending_of
 from raylaunch._internal.failures.errors import CheckpointError, StateError
-from raylaunch.state._checkpoints import checksums, root, storage
+from raylaunch.state._saving.checkpoints import checksums, root, storage
 from tests.helpers.scenario import is_fatal
 from tests.unit.state.counters import finish, new_state, resumed_step, save_at, train
 

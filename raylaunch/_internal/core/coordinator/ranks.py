@@ -28,8 +28,8 @@ the order of their priority:
 
 1. At the same world size, the surviving bundles stay, so that their slots keep their ranks.
 2. The snapshot of `State` stays complete. Each node stores some parts of the snapshot, and mirrors them to the next
-   node of a ring (`raylaunch/state/_candidates.py`). A generation reads only the memory of its own nodes, so it must
-   not omit two nodes that are adjacent in the ring. For example, if node 0 of four nodes is lost and two nodes are
+   node of a ring (`raylaunch/state/_saving/candidates.py`). A generation reads only the memory of its own nodes, so it
+   must not omit two nodes that are adjacent in the ring. For example, if node 0 of four nodes is lost and two nodes are
    needed, nodes 1 and 3 are selected.
 3. All nodes have the same number of ranks, which some frameworks require.
 4. Bundles of the last generation are preferred, beginning with rank 0. The next choice is the minimum group, whose

@@ -29,7 +29,7 @@ class UnfinishedLoop(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class StateHistory:
-    """The use of `raylaunch.State` in a run's generations. `raylaunch/state/_run_link.py` checks the paths."""
+    """The use of `raylaunch.State` in a run's generations. `raylaunch/state/_run/run_link.py` checks the paths."""
 
     #: The first generation that has entered the loop of a State.
     first_generation: int | None = None

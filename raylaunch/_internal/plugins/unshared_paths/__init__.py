@@ -2,7 +2,7 @@
 
 `State` checks that all ranks share its path, but that check proves nothing if the run fits on one node. A directory
 that the driver can't see is no error, because a head node may lack a mount that all workers have. Only a
-relative path is refused then (see `state/_run_link.py`).
+relative path is refused then (see `state/_run/run_link.py`).
 
 1. When a loop begins, rank 0 sends the path to its agent (`CHECK_PATH`), and waits until the check has ended.
 2. The agent creates a *probe*, which is a file with a random name. The existence of the directory would prove nothing,

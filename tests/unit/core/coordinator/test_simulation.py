@@ -17,7 +17,7 @@ from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.plugins.hangs.coordinator import HangHistory
-from raylaunch.state._candidates import SaveResult, parts_to_free
+from raylaunch.state._saving.candidates import SaveResult, parts_to_free
 from tests.simulator import fake_memory
 from tests.simulator.schedules import KINDS, Fault, draw
 from tests.simulator.simulation import SimulationFailed, simulate

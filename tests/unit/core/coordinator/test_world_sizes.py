@@ -13,7 +13,7 @@ from raylaunch._internal.core.coordinator.ranks import snapshot_holders
 from raylaunch._internal.core.protocol import commands as c
 from raylaunch._internal.core.protocol import events as e
 from raylaunch._internal.options.run_spec import RunSpec
-from raylaunch.state._candidates import mirror_targets
+from raylaunch.state._saving.candidates import mirror_targets
 from tests.helpers.scenario import Scenario
 from tests.unit.core.coordinator.growth import add_bundles, nodes_of_ranks, pending_groups
 

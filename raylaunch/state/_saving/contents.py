@@ -1,0 +1,812 @@
+"""Owns the entries of a `State` on one rank, captures and restores them, and checks both operations.
+
+`saver.py` decides when to save or restore, and calls this module to do it. The rule here is that either an entry is
+restored exactly and in place, or the user is told that this is impossible. Problems that can be detected in advance are
+reported by the first save, so that the user doesn't discover them only after a failure.
+
+Two kinds of information are saved for these checks. *Settings* are the values with which training began (see
+`_checks/experiment/rates.py`). *Properties* are facts that a state dict doesn't restore, such as tied weights (see
+`parameters.py`).
+
+The program may add *late entries* until its loop starts. The constructor of `State` loads all saved tensors anyway, so
+that it can still skip a damaged checkpoint. The tensors of a late entry are kept until the program adds that entry.
+If the entry has objects, these tensors are in host memory, because the objects bring their own GPU memory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import gc
+import time
+import weakref
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from raylaunch._client import Client, StateAction, can_resize
+from raylaunch._internal.failures.errors import StateError
+from raylaunch.state._checks.entries.classes import ClassCheck
+from raylaunch.state._checks.entries.differing import find_differing_keys
+from raylaunch.state._checks.entries.divided import DividedOptimizers
+from raylaunch.state._checks.entries.frozen import SkippedParameters
+from raylaunch.state._checks.entries.parameters import ParameterChanges
+from raylaunch.state._checks.entries.stages import Stages
+from raylaunch.state._checks.experiment import settings
+from raylaunch.state._checks.experiment.hyperparameters import Hyperparameters, Policy
+from raylaunch.state._checks.experiment.table import Table, refuses
+from raylaunch.state._entries import objects, tree
+from raylaunch.state._entries.capture import EntryTraversal, InitialInventory, new_object_error
+from raylaunch.state._entries.captured import CapturedState
+from raylaunch.state._entries.epoch_objects import EpochObjects
+from raylaunch.state._entries.generators import get_generator_states
+from raylaunch.state._entries.loaders import StatefulLoaders
+from raylaunch.state._entries.restore import Restoration
+from raylaunch.state._entries.tensors import (
+    Chunk,
+    TensorDescriber,
+    digest_all,
+    first_non_finite,
+    local_shard,
+    text_digest,
+)
+from raylaunch.state._format import NO_LOOP, Definitions, Leaf, Property, Structure
+from raylaunch.state._run.messages import FRESH_START_ADVICE, Messages, summarize
+from raylaunch.state._run.peers import PeerGroup
+from raylaunch.state._run.run_link import raise_not_finite
+from raylaunch.state._saving.snapshots.gpus import wait_for_gpus
+
+_PER_RANK_ADVICE = (
+    ". In a pipeline, pass pipeline_stage to State, and give the layers of different stages different names. If the"
+    " difference is otherwise intended, move the entry to per_rank"
+)
+_ROUNDING_ADVICE = (
+    ". If the copies differ only by rounding, as when the ranks autotune different kernels, pass check_replicas=False"
+    " to State, or to the integration's train or Snapshots. A resume then uses any one of the copies"
+)
+_FRAMEWORK_LOSS = (
+    ". The framework's own checkpoints have only the part of rank 0, so a training that has begun at such a checkpoint"
+    " has lost the other parts"
+)
+_RESIZE_ADVICE = ". To allow other sizes, follow the guide 'Resize a divided optimizer'"
+#: The number of steps in which a process reads the gradients. Reading waits for the GPU, and under a CUDA graph every
+#: step seems to lack an update, because the optimizer's hooks don't run.
+MAX_GRADIENT_CHECKS = 3
+
+
+@contextlib.contextmanager
+def garbage_collector_paused() -> Iterator[None]:
+    """Pause garbage collection. The many objects of a capture or a resume would trigger slow full collections."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+class CaptureError(StateError):
+    """Some rank can't read or pickle the entries of a `DrivenState`. All ranks raise this error together."""
+
+
+@dataclass(kw_only=True)
+class _LoadedState:
+    """The loaded state, which is kept for late entries until the loop starts."""
+
+    structure: Structure
+    #: The loaded tensors of the entries that the program may still add, by storage key.
+    tensors: dict[str, torch.Tensor]
+    #: See `Restoration.keys_by_memory`.
+    keys_by_memory: dict[Any, str]
+    #: Whether an earlier generation of this run has saved the state.
+    is_restart: bool
+
+
+class StateContents:
+    """The entries of a State on one rank. All ranks must call the constructor together.
+
+    Raises:
+        StateError: An entry can't be restored exactly.
+    """
+
+    @garbage_collector_paused()
+    def __init__(
+        self,
+        entries: Mapping[str, Any],
+        *,
+        per_rank: Mapping[str, Any],
+        skip_frozen: Collection[str],
+        peers: PeerGroup,
+        messages: Messages,
+        hyperparameter_policy: Policy = "error",
+        pipeline_stage: int | None = None,
+        check_replicas: bool = True,
+        is_driven: bool = False,
+    ) -> None:
+        #: Whether the entries belong to a `DrivenState`.
+        self.is_driven = is_driven
+        self.checks_replicas = check_replicas
+        #: The end of each message about tensors that differ. The user of an integration lacks these arguments.
+        self.per_rank_advice = "" if is_driven else _PER_RANK_ADVICE
+        #: The user of an integration can't replace the optimizer's entry, as that guide does.
+        self._resize_advice = "" if is_driven else _RESIZE_ADVICE
+        self._differing_keys: set[str] = set()
+        self._announced_keys: set[str] = set()
+        self._gradient_checks = 0
+        #: The parameters of the saved optimizers that are in no entry. That is harmless for as long as they are frozen.
+        self._unsaved_parameters: list[tuple[str, torch.Tensor]] = []
+        self.entries = dict(entries)
+        self.per_rank = dict(per_rank)
+        #: The Unix time of the last checkpoint, or of the start of training if there is no checkpoint yet.
+        self.saved_at = time.time()
+        #: The GPUs on which tensors have been found.
+        self.gpus: set[torch.device] = set()
+        self.describer = TensorDescriber()
+        #: The functions that all ranks call before a save reads the entries. These functions may run collectives.
+        self.before_capture: list[Callable[[PeerGroup], None]] = []
+        #: Whether this process has finished a step. Until then, the program may still be setting up its objects.
+        self.has_stepped = False
+        #: The last step after which the trained tensors are known to have been finite. The `Saver` updates it.
+        self.finite_step = 0
+        #: The keys of the trained tensors that weren't finite before this process took its first step.
+        self._initially_infinite_keys: set[str] = set()
+        self.hyperparameters = Hyperparameters(hyperparameter_policy, world_size=peers.size, messages=messages)
+        self._initial_buffer_layouts: dict[str, str] = {}
+        #: The rows of the model's settings, and their packed form, which includes the other loaded rows.
+        self._model_rows: Table = {}
+        self._packed_model_rows = ""
+        self.epoch_objects = EpochObjects()
+        #: After a resume within an epoch, the `Saver` sets a function that reads tensors of the loaded state again.
+        self.read_again: Callable[[dict[str, torch.Tensor]], None] | None = None
+        #: The checksums of the tensors that `read_again` would give, by key.
+        self.loaded_checksums: dict[str, int] = {}
+        self.parameter_changes = ParameterChanges(messages)
+        self.classes = ClassCheck(messages, refuses_switches=not is_driven)
+        #: Whether the set-up may rebuild the structure and the classes that the saved loop had.
+        self.set_up_may_adapt = False
+        self.loaders = StatefulLoaders(rank=peers.rank, messages=messages)
+        self._peers = peers
+        self._messages = messages
+        self._inventory: InitialInventory | None = None
+        self._skipped = SkippedParameters(describer=self.describer, peers=peers)
+        self.stages = Stages(pipeline_stage, peers)
+        self._divided = DividedOptimizers(stage=self.stages.first_rank, peers=peers, is_exact=check_replicas)
+        self._loaded: _LoadedState | None = None
+        #: The entries that the program has provided or read. Assigning to any other entry adds a late entry.
+        self.known_names = {name for name, value in (self.entries | self.per_rank).items() if value is not None}
+
+        initial = self._traverse()
+        self._initial_traversal: EntryTraversal | None = initial
+        self._inventory = InitialInventory(initial)
+        self._register(initial, names=self.entries | self.per_rank)
+
+        self._skipped.select(initial, names=skip_frozen)
+        self._check_copies(initial.rank_local, step=0)
+        self._warn_about_other_gpus()
+
+    def _register(self, traversal: EntryTraversal, *, names: Collection[str]) -> None:
+        """Record the new entries with the given names, as the program has built them."""
+        assert self._inventory is not None
+        for key, value in traversal.stateful.items():
+            objects.reject_deepspeed(key, value)
+        self._inventory.add(traversal, names)
+        self.hyperparameters.record_program(traversal, names)
+        layouts = traversal.buffer_layouts()
+        self._initial_buffer_layouts |= {key: layout for key, layout in layouts.items() if tree.belongs_to(key, names)}
+        self.parameter_changes.register(traversal, names)
+        self.loaders.register(traversal, names)
+        self.classes.register(self.entries | self.per_rank, names)
+
+        stateful_objects = list(traversal.stateful.values())
+        self.has_optimizer = any(map(objects.optimizers_of, stateful_objects))
+        self._has_scaler = any(
+            isinstance(value, torch.amp.GradScaler) and value.is_enabled() for value in stateful_objects
+        )
+        parameter_owners = [
+            value for value in stateful_objects if isinstance(value, (torch.nn.Module, torch.optim.Optimizer))
+        ]
+        self._parameter_owners = [weakref.ref(value) for value in parameter_owners]
+
+    # -- the set-up --------------------------------------------------------------------------------------------------
+
+    def expect_adapted_set_up(self) -> None:
+        """Record that the program has looked at the saved state before it has built its objects."""
+        self.set_up_may_adapt = True
+        self.classes.has_shown_progress = True
+        self.classes.built.clear()
+
+    def record_model(self, rows: Table | None = None) -> None:
+        """Record the settings of the constructor's entries, or an integration's `rows`, before anything is loaded."""
+        assert self._initial_traversal is not None
+        if rows is None:
+            rows = self._describe_models(self._initial_traversal, self.entries | self.per_rank)
+        self._model_rows = rows
+
+    def _describe_models(self, traversal: EntryTraversal, names: Collection[str]) -> Table:
+        rows: Table = {}
+        if not self.classes.has_shown_progress:  # Otherwise, the program may have built them from saved values.
+            for key, model in _models(traversal, names).items():
+                is_local = self.stages.first_rank is not None or tree.belongs_to(key, self.per_rank)
+                rows |= settings.describe_model(key, model, world_size=self._peers.size, is_local=is_local)
+        return rows
+
+    def _refuse_other_settings(self, rows: Table, saved: Structure, *, is_collective: bool) -> None:
+        if not refuses("settings", ignored=self._messages.ignored):
+            return
+        problem = settings.find_other_settings(rows, saved=settings.unpack(saved.model_settings))
+        if is_collective:  # The stages of a pipeline have different modules.
+            problem = next(iter(self._peers.gather_texts(problem)), None)
+        if problem is not None and self.is_driven:
+            advice = 'To accept the new settings, pass ignore_warnings=["settings"] to Snapshots or train'
+            raise StateError(f"{problem}. {FRESH_START_ADVICE}, or another output_dir for Trainer. {advice}")
+        if problem is not None:
+            harmless_if = "the saved weights should continue with the new settings"
+            self._messages.refuse_mistake("settings", f"{problem}. {FRESH_START_ADVICE}", harmless_if=harmless_if)
+            self._messages.raise_refusal()
+
+    def _accept_models(self, traversal: EntryTraversal, names: Collection[str]) -> None:
+        saved_rows = {} if self._loaded is None else settings.unpack(self._loaded.structure.model_settings)
+        self._packed_model_rows = settings.pack(saved_rows | self._model_rows)
+        for model in _models(traversal, names).values():
+            settings.mark_as_used(model)
+
+    def add(self, name: str, value: Any) -> None:
+        """Add a late entry, and restore the entry if the loaded state has it. This method uses no collectives."""
+        entries = self.per_rank if name in self.per_rank else self.entries
+        is_missing = name in self.missing_names()
+        is_saved = is_missing or entries.get(name) is not None
+        if value is not None:
+            self.known_names.add(name)
+        if value is None or (tree.is_immutable(value) and not is_missing):
+            if not is_saved:
+                entries[name] = value
+            return
+
+        # The program may have read an entry that was restored in place, such as a dict of options.
+        may_be_derived = not all(map(_is_unlike_options, (self.entries | self.per_rank).values()))
+        earlier = self._traverse(uses_inventory=False)
+        entries[name] = value
+        initial = self._traverse(uses_inventory=False)
+        claimed_key = earlier.claimed_key(initial)
+        if claimed_key is not None:
+            raise StateError(f"an earlier entry refers to {claimed_key}. Pass both entries to the constructor of State")
+        _require_savable({name: (initial.entries | initial.per_rank)[name]}, initial.definitions)
+        rows = {} if may_be_derived else self._describe_models(initial, [name])
+        if rows and self._loaded is not None:
+            self._refuse_other_settings(rows, self._loaded.structure, is_collective=False)
+        self._model_rows |= rows
+        if _models(initial, [name]):
+            self._accept_models(initial, [name])
+        self._register(initial, names=[name])
+
+        if is_saved:
+            self._restore_late_entry(name, initial, has_objects=is_missing)
+        elif self._loaded is not None and self._loaded.structure.position.loop != NO_LOOP:
+            self._check_same_entries(self._loaded.structure)  # A new object would begin in the middle of the training.
+
+    def _restore_late_entry(self, name: str, initial: EntryTraversal, *, has_objects: bool) -> None:
+        assert self._loaded is not None
+        structure = self._loaded.structure
+        selection = structure.select([name])
+        self._check_same_entries(structure)
+        restoration = Restoration(
+            selection,
+            initial,
+            self.describer,
+            keys_by_memory=self._loaded.keys_by_memory,
+        )
+        self.classes.compare(selection, initial)
+        restoration.fill_from(self._loaded.tensors)
+        restoration.apply(self.entries, self.per_rank)
+        self.loaders.states |= restoration.loader_states
+
+        traversal = self._traverse()
+        if structure.world_size == self._peers.size:
+            self._warn_of_differences([restoration.differences(traversal)])
+        if has_objects:
+            self._settle_hyperparameters(traversal)
+
+    def missing_names(self) -> set[str]:
+        """Return the names of the loaded entries that can't be restored until the program adds their objects."""
+        return set() if self._loaded is None else self._late_names(self._loaded.structure)
+
+    def _late_names(self, structure: Structure) -> set[str]:
+        names = (structure.entries | structure.per_rank).keys() - self.known_names
+        return {name for name in names if any(tree.belongs_to(key, [name]) for key in structure.object_keys)}
+
+    def require_all_entries(self) -> None:
+        """Raise `StateError` if the program hasn't added a loaded entry, which the next checkpoint would lose."""
+        missing_names = self.missing_names()
+        if missing_names:
+            name = min(missing_names)
+            raise StateError(
+                f"the saved state has the entry {name!r}, but this State doesn't. Pass it to State, or assign"
+                f" state[{name!r}] before the loop and before state.save(). To load only some entries, use State.load"
+            )
+
+    def _settle_hyperparameters(self, traversal: EntryTraversal) -> None:
+        assert self._loaded is not None
+        if self.missing_names():
+            self.hyperparameters.postpone_rates(traversal)
+        else:
+            self.hyperparameters.resolve(traversal, self._loaded.structure, is_restart=self._loaded.is_restart)
+
+    def finish_set_up(self) -> None:
+        """Check that the entries are complete, and repeat the saved loop's changes of the parameters."""
+        self.require_all_entries()
+        self.hyperparameters.check_functions([*self.entries.values(), *self.per_rank.values()])
+        traversal = self._traverse()
+        # A trained parameter that is in no entry has been refused or accepted at the first start.
+        self._unsaved_parameters = [
+            (key, parameter)
+            for key, parameter in traversal.unsaved_parameters()
+            if self._messages.is_first_start or not parameter.requires_grad
+        ]
+        self._refuse_unsaved_parameters()
+        self._loaded = None
+        self.parameter_changes.begin_loop(traversal)
+
+    # -- the steps ---------------------------------------------------------------------------------------------------
+
+    def require_object_from_set_up(self, name: str, value: Any) -> None:
+        """Raise the error of the next save at once, if the loop assigns a stateful object to an entry that had none."""
+        assert self._inventory is not None
+        if name not in self._inventory.stateful_keys:
+            raise new_object_error(name, value)
+
+    def check_before_step(self) -> None:
+        """Refuse the loop's changes that a resume would lose."""
+        self.classes.refuse_switches([self.entries, self.per_rank])
+        self._refuse_unsaved_parameters()
+
+    def _refuse_unsaved_parameters(self) -> None:
+        advice = "Make it, or its module, an attribute of the model" if self.is_driven else "Add it to State"
+        for key in {key for key, parameter in self._unsaved_parameters if parameter.requires_grad}:
+            self._messages.refuse_mistake(
+                "optimizer",
+                f"{key} trains a parameter that is in no entry, and won't be restored. {advice}",
+                harmless_if="the program restores that parameter itself",
+            )
+
+    def warn_about_pending_gradients(self) -> list[torch.Tensor]:
+        """After a step without an update, warn once if parameters have gradients, and return these parameters."""
+        # A scaler skips the optimizer's step if gradients overflow.
+        if self._has_scaler or self._peers.rank > 0 or self._gradient_checks == MAX_GRADIENT_CHECKS:
+            return []
+        parameters = {parameter for reference in self._parameter_owners for parameter in _parameters_of(reference())}
+        gradients = [(parameter, parameter.grad) for parameter in parameters if parameter.grad is not None]
+        if gradients:  # A program may begin with many steps that only collect data.
+            self._gradient_checks += 1
+        pending = [parameter for parameter, gradient in gradients if local_shard(gradient).any()]
+        if pending:
+            self._gradient_checks = MAX_GRADIENT_CHECKS
+            self._messages.warn_about_mistake(
+                "gradients",
+                "a step has left gradients behind, because it didn't end with an optimizer's step. Gradients"
+                " aren't saved, so a resume would lose them. Accumulate within one iteration of state.steps, or"
+                " pass micro_batch_size to state.loader, and step after every loader.batches_per_step batches",
+                harmless_if="the gradients are zeroed before their next use, as after a skipped update",
+            )
+        return pending
+
+    def values(self) -> dict[str, Any]:
+        """Return this rank's tensors and other values by key, excluding the state of stateful loaders."""
+        traversal = self._traverse()
+        loaders = [key for key, value in traversal.stateful.items() if objects.is_loader(value)]
+        loader_prefixes = tuple(f"{key}." for key in loaders)
+
+        values = {}
+        for key, value in tree.flatten({**traversal.entries, **traversal.per_rank}):
+            if f"{key}.".startswith(loader_prefixes):
+                continue
+            if not isinstance(value, Leaf):
+                values[key] = value
+            elif key in traversal.tensors:
+                values[key] = local_shard(traversal.tensors[key])
+        return values
+
+    def traverse_afresh(self) -> EntryTraversal:
+        """Return a traversal in which each object's origin is its present key, as if the set-up had just ended."""
+        wait_for_gpus(self.gpus)
+        return self._traverse(uses_inventory=False)
+
+    @property
+    def skipped_checksums(self) -> dict[str, int]:
+        return self._skipped.checksums
+
+    # -- saving ------------------------------------------------------------------------------------------------------
+
+    @garbage_collector_paused()
+    def capture(self, step: int, position: Any) -> CapturedState:
+        """Return the current state, or raise `StateError` if it can't be saved. All ranks must call this method."""
+        wait_for_gpus(self.gpus)  # A `state_dict` may read tensors.
+        for function in self.before_capture:
+            function(self._peers)
+        with self._failing_together():
+            traversal = self._traverse()
+        wait_for_gpus(self.gpus)  # A `state_dict` may also compute tensors.
+        if self._peers.size > 1:
+            keys = self._divided.update(traversal, has_stepped=self.has_stepped)
+            self._announce_divided_optimizers()
+            if self.stages.first_rank is None:
+                keys = find_differing_keys(
+                    traversal,
+                    previous_keys=self._differing_keys,
+                    divided_keys=keys,
+                    peers=self._peers,
+                    advice=self.per_rank_advice,
+                )
+            if keys != self._differing_keys:
+                self._differing_keys = keys
+                with self._failing_together():
+                    traversal = self._traverse()
+                wait_for_gpus(self.gpus)
+
+        with self._failing_together():
+            return self._capture_traversal(traversal, step, position)
+
+    def _announce_divided_optimizers(self) -> None:
+        framework_loss = _FRAMEWORK_LOSS if self.is_driven else ""
+        for key in sorted(self._divided.keys - self._announced_keys):
+            self._announced_keys.add(key)
+            is_refused = self._messages.is_first_start and "resize" not in self._messages.ignored
+            if can_resize() and not is_refused:
+                Client().announce(StateAction.NEEDS_FIXED_SIZE)
+            elif can_resize():
+                self._messages.refuse_mistake(
+                    "resize",
+                    f"the state of {key} is divided among the ranks, so it can't be resized. Give the run a fixed size"
+                    f"{self._resize_advice}",
+                    harmless_if="the run should keep its present size",
+                )
+            self._messages.warn_once_per_run(
+                f"the state of {key} differs between the ranks, as with distributed Muon, so each rank saves its own"
+                f" part. The training can resume only with {self._peers.size} ranks. This run keeps that size, and"
+                f" a later run needs it as its fixed size{self._resize_advice}{framework_loss}",
+                topic=f"divided {key}",
+            )
+
+    @contextlib.contextmanager
+    def _failing_together(self) -> Iterator[None]:
+        """In a `DrivenState`, turn an error on any rank into `CaptureError`. The block must not use collectives."""
+        problem = None
+        try:
+            yield
+        except Exception as error:  # The program's `state_dict` methods may raise anything.
+            if not self.is_driven:
+                raise
+            problem = f"on rank {self._peers.rank}, {error if isinstance(error, StateError) else repr(error)}"
+        if self.is_driven and self._peers.is_true_on_any_rank(problem is not None):
+            self._peers.raise_on_all_ranks(CaptureError, problem)
+
+    def _capture_traversal(self, traversal: EntryTraversal, step: int, position: Any) -> CapturedState:
+        """Add the pickled structure to a traversal's tensors. This method uses no collectives."""
+        assert self._inventory is not None
+        self._skipped.exclude_unfrozen(traversal)
+        if self.has_stepped:
+            self.parameter_changes.update(traversal)
+        else:
+            _require_no_cycle(traversal.entries | traversal.per_rank)
+            chunks = [*traversal.replicated, *traversal.rank_local]
+            self._initially_infinite_keys = {chunk.leaf.key for chunk in chunks if first_non_finite([chunk])}
+
+        epoch_moves, epoch_changes = self.epoch_objects.compare(self.entries | self.per_rank)
+        structure = Structure(
+            step=step,
+            world_size=self._peers.size,
+            entries=traversal.entries,
+            per_rank=traversal.per_rank,
+            object_keys=self._inventory.required_object_keys,
+            generators=get_generator_states(),
+            saved_at=self.saved_at,
+            position=position,
+            settings=self.hyperparameters.settings | self._initial_buffer_layouts,
+            settings_world_size=self.hyperparameters.world_size,
+            changed_requires_grad=self.parameter_changes.requires_grad,
+            properties=self.parameter_changes.properties,
+            frozen=self._skipped.checksums,
+            stages=self.stages.first_ranks,
+            divided_optimizers=frozenset(self._divided.keys),
+            epoch_moves=epoch_moves,
+            epoch_changes=epoch_changes,
+            model_settings=self._packed_model_rows,
+        )
+        try:
+            pickled_structure = tree.dumps(structure, self._inventory.definitions)
+        except Exception as error:  # A pickler may raise anything.
+            _require_savable(structure.entries | structure.per_rank, self._inventory.definitions)
+            raise StateError(f"an entry can't be pickled: {error}. Leave that value out of the state dict") from error
+
+        return CapturedState(
+            step=step,
+            structure=pickled_structure,
+            replicated=self._mark_deliberate_infinities(traversal.replicated),
+            rank_local=self._mark_deliberate_infinities(traversal.rank_local),
+            skipped={key: traversal.frozen[key] for key in self._skipped.checksums},
+            definitions=self._inventory.definitions,
+            stage=self.stages.first_rank,
+        )
+
+    def _mark_deliberate_infinities(self, chunks: list[Chunk]) -> list[Chunk]:
+        keys = self._initially_infinite_keys
+        if not keys:
+            return chunks
+        return [chunk._replace(has_deliberate_infinity=chunk.leaf.key in keys) for chunk in chunks]
+
+    def require_finite(self, chunks: list[Chunk], *, step: int, peers: PeerGroup) -> None:
+        """Raise `NotFiniteError` on all ranks if any rank's chunks have diverged. All ranks must call this method."""
+        keys = peers.gather_texts(first_non_finite(chunks))
+        if keys:
+            raise_not_finite(keys[0], step=step, finite_step=self.finite_step, is_driven=self.is_driven)
+
+    def check_tensors(self, capture: CapturedState) -> None:
+        """Check that it is safe to save replicated tensors once and to omit frozen parameters.
+
+        All ranks must call this method.
+
+        Raises:
+            StateError: A replicated tensor differs between the ranks, or a skipped parameter has changed.
+        """
+        if self._peers.size > 1:
+            self._check_replicas(capture)
+        self._check_copies(capture.rank_local, step=capture.step)
+        self._skipped.require_unchanged(capture.skipped)
+
+    def _check_replicas(self, capture: CapturedState) -> None:
+        chunks = capture.replicated if self.checks_replicas else []
+        digests = digest_all({chunk.leaf.key: chunk.tensor for chunk in chunks})
+        # With hundreds of ranks, gathering all digests would block training, so compare a summary first.
+        if len(set(self._peers.gather(text_digest(digests)))) == 1:
+            return
+        rank_0_digests, *other_digests = self._peers.gather(digests)
+        for rank, rank_digests in enumerate(other_digests, start=1):
+            mismatches = rank_0_digests.items() ^ rank_digests.items()
+            if mismatches:
+                # A NaN on one rank also causes a mismatch, but a restart can repair that problem.
+                self.require_finite(capture.replicated, step=capture.step, peers=self._peers)
+                key, _ = min(mismatches)
+                raise replica_mismatch_error(key, f"rank 0 and rank {rank}", advice=self.per_rank_advice)
+
+    def _check_copies(self, chunks: list[Chunk], *, step: int) -> None:
+        # Rounding can't explain a difference before the first step.
+        key = self.stages.find_mismatch(chunks, replicas_may_differ=self.has_stepped and not self.checks_replicas)
+        if key is None:
+            return
+        if self.has_stepped:
+            self.require_finite(chunks, step=step, peers=self._peers)
+        rounding_advice = _ROUNDING_ADVICE if self.has_stepped and self.checks_replicas else ""
+        raise StateError(
+            f"State would save only one copy of {key}, but some ranks have no equal copy. With tensor parallelism,"
+            f" use one seed on all ranks{self.per_rank_advice}{rounding_advice}"
+        )
+
+    def _warn_about_other_gpus(self) -> None:
+        other_gpus = [gpu for gpu in self.gpus if gpu.index != torch.cuda.current_device()]
+        if other_gpus:
+            self._messages.warn(
+                f"an entry is on {other_gpus[0]}, which isn't the current device. State saves only the random"
+                " generator of the current device, and creates new tensors there. Call torch.cuda.set_device before"
+                " you create the State"
+            )
+
+    def _traverse(self, *, uses_inventory: bool = True) -> EntryTraversal:
+        """Traverse the entries, record which GPUs they use, and return the finished traversal."""
+        self.describer.trim_cache()
+        traversal = EntryTraversal(
+            rank=self._peers.rank,
+            stage=self.stages.first_rank,
+            describer=self.describer,
+            inventory=self._inventory if uses_inventory else None,
+            skipped=self._skipped.checksums,
+            differing=self._differing_keys,
+            read_loader=functools.partial(self.loaders.state_dict, has_stepped=self.has_stepped),
+        )
+        traversal.visit_entries(self.entries, self.per_rank)
+        self.gpus |= {
+            chunk.tensor.device for chunk in (*traversal.replicated, *traversal.rank_local) if chunk.leaf.on_gpu
+        }
+        return traversal
+
+    # -- loading -----------------------------------------------------------------------------------------------------
+
+    def unpickle(self, data: bytes) -> Structure:
+        """Unpickle a saved structure. Raise `StateError` if it uses a class that the program doesn't define."""
+        assert self._inventory is not None
+        return tree.loads(data, self._inventory.definitions)
+
+    def reject_training_in_per_rank(self) -> None:
+        """Raise `StateError` if resetting `per_rank` would discard training. All ranks must call this method."""
+        traversal = self._initial_traversal or self._traverse()
+        keys = _trained_keys(traversal.properties, self.per_rank)
+        keys += [
+            key
+            for key, value in traversal.stateful.items()
+            if isinstance(value, torch.optim.Optimizer) and tree.belongs_to(key, self.per_rank)
+        ]
+        keys = self._peers.gather_texts(min(keys, default=None))
+        if keys:
+            raise StateError(
+                f"{keys[0]} in per_rank is a trained parameter or an optimizer, and a resize would reset it. Give the"
+                " run a fixed size, or shard the parameters as DTensors, for example with fully_shard, and move them"
+                " and their optimizer out of per_rank. For a ZeroRedundancyOptimizer, follow the guide 'Resize a"
+                " divided optimizer'"
+            )
+
+    def prepare(self, structure: Structure, *, may_reset_per_rank: bool) -> Restoration:
+        """Check that a saved state fits the program, and allocate its tensors. All ranks must call this method.
+
+        Args:
+            structure: The result of `unpickle`.
+            may_reset_per_rank: Applies if the world size has changed. If True, the entries in `per_rank` keep their
+                initial values. If False, such entries cause an error.
+
+        Raises:
+            StateError: The saved state doesn't fit the program.
+        """
+        assert self._initial_traversal is not None
+        self._check_same_entries(structure)
+
+        if structure.world_size != self._peers.size and structure.divided_optimizers:
+            raise StateError(
+                f"the state of {min(structure.divided_optimizers)} is divided among {structure.world_size} ranks, and"
+                f" there are {self._peers.size} now, so a part of that state would be lost. Continue with a fixed size"
+                f" of {structure.world_size} ranks. To keep only the weights, read them with State.load"
+                f"{self._resize_advice}"
+            )
+
+        if structure.world_size != self._peers.size and structure.per_rank:
+            problem = (
+                f"the state was saved by {structure.world_size} ranks, and there are {self._peers.size} now, so the"
+                f" entries {sorted(structure.per_rank)} of per_rank can't be restored"
+            )
+            # The program may have unfrozen or added a parameter since `reject_training_in_per_rank` was called.
+            has_trained_parameters = bool(_trained_keys(structure.properties, structure.per_rank))
+            if has_trained_parameters or not may_reset_per_rank:
+                raise StateError(f"{problem}. Continue with {structure.world_size} ranks")
+            self._messages.warn(f"{problem}. They keep their initial values, and all other entries are loaded")
+            structure.per_rank = {}
+
+        if structure.world_size != self._peers.size and not structure.stages:
+            # All ranks have read rank 0's structure, which may have objects that the program creates only on rank 0.
+            rank_0_names = self._peers.gather(self.known_names)[0]
+            for name in self._late_names(structure) & rank_0_names:
+                del structure.entries[name]
+
+        nodes = structure.entries | structure.per_rank
+        late_nodes = {name: nodes[name] for name in sorted(self._late_names(structure))}
+        restoration = Restoration(
+            structure.select(nodes.keys() - late_nodes.keys()),
+            self._initial_traversal,
+            self.describer,
+            late_leaves=tree.leaves(late_nodes),
+        )
+        self.classes.compare(structure, self._initial_traversal)
+        self._skipped.require_saved_values(structure, self._initial_traversal)
+        self._refuse_other_settings(self._model_rows, structure, is_collective=True)
+        return restoration
+
+    def _check_same_entries(self, structure: Structure) -> None:
+        """Raise `StateError` unless the saved state and this State agree on `per_rank` and on the stateful objects."""
+        assert self._inventory is not None
+        newly_per_rank = structure.entries.keys() & self.per_rank.keys()
+        no_longer_per_rank = structure.per_rank.keys() - self.per_rank.keys()
+        moved_names = newly_per_rank | no_longer_per_rank
+        if moved_names:
+            name = min(moved_names)
+            change = "moved to" if name in newly_per_rank else "removed from"
+            raise StateError(f"the entry {name!r} has been {change} per_rank since the state was saved")
+
+        expected_keys = {key for key in structure.object_keys if tree.belongs_to(key, self.known_names)}
+        missing_keys = expected_keys - self._inventory.required_object_keys
+        if missing_keys:
+            raise StateError(
+                f"the saved state has the object {min(missing_keys)}, but this State doesn't. Add it to State(...)"
+            )
+        added_keys = self._inventory.required_object_keys - structure.object_keys
+        if added_keys:
+            raise StateError(f"this State has the object {min(added_keys)}, but the saved state doesn't")
+
+    def apply(self, structure: Structure, restoration: Restoration, *, is_restart: bool) -> None:
+        """Restore the entries, and warn if the result differs from the saved state. All ranks must call this method.
+
+        Args:
+            structure: The argument of `prepare`.
+            restoration: The result of `prepare`. The caller must have filled its `targets`.
+            is_restart: Whether an earlier generation of this run has saved the state.
+        """
+        assert self._initial_traversal is not None
+        nodes = structure.entries | structure.per_rank
+        unknown_nodes = {name: nodes[name] for name in nodes.keys() - self.known_names}
+        tensors = {leaf.key: restoration.targets[leaf.key] for leaf in tree.leaves(unknown_nodes)}
+        self._loaded = _LoadedState(
+            structure=structure, tensors=tensors, keys_by_memory=restoration.keys_by_memory, is_restart=is_restart
+        )
+        self._messages.is_first_start = False
+        self.parameter_changes.load(structure)
+        self._divided.keys |= structure.divided_optimizers
+        self._announce_divided_optimizers()
+        restoration.apply(self.entries, self.per_rank)
+        self.loaders.states = restoration.loader_states
+        self.saved_at = structure.saved_at
+        self._skipped.exclude_overwritten(structure, self._initial_traversal)
+
+        traversal = self._traverse()
+        if structure.world_size == self._peers.size:
+            self._warn_of_differences(self._peers.gather(restoration.differences(traversal)))
+        self._settle_hyperparameters(traversal)
+
+    def finish_restoring(self) -> None:
+        """Drop the references to the initial objects, so that they can be freed if the program replaces them."""
+        assert self._initial_traversal is not None
+        self._accept_models(self._initial_traversal, self.entries | self.per_rank)
+        self._initial_traversal = None
+
+    def _warn_of_differences(self, differences_by_rank: list[list[str]]) -> None:
+        """Warn about the first rank whose restored entries differ from the saved entries."""
+        for rank, differences in enumerate(differences_by_rank):
+            if differences:
+                self._messages.warn(
+                    f"the entries on rank {rank} differ from the saved state after loading: {summarize(differences)}."
+                    " Check that load_state_dict restores everything that state_dict returns, and that the program"
+                    " builds the same objects as before"
+                )
+                return
+
+
+def replica_mismatch_error(key: str, ranks: str, *, advice: str) -> StateError:
+    return StateError(
+        f"{key} differs between {ranks}, but State would save only one of them. Synchronize the tensor, as DDP does"
+        f" for parameters{advice}{_ROUNDING_ADVICE}"
+    )
+
+
+def _models(traversal: EntryTraversal, names: Collection[str]) -> dict[str, torch.nn.Module]:
+    pairs = traversal.stateful.items()
+    return {key: value for key, value in pairs if isinstance(value, torch.nn.Module) and tree.belongs_to(key, names)}
+
+
+def _is_unlike_options(value: Any) -> bool:
+    """Return whether an entry is one from which a program can hardly take a module's settings unnoticed."""
+    is_training_object = objects.is_optimizer(value) or objects.as_scheduler(value) is not None
+    return is_training_object or isinstance(value, torch.nn.Module | torch.amp.GradScaler) or tree.is_immutable(value)
+
+
+def _require_savable(nodes: Mapping[str, Any], definitions: Definitions) -> None:
+    """Raise `StateError` for the first entry that a checkpoint couldn't hold."""
+    _require_no_cycle(nodes)
+    for name, node in nodes.items():
+        try:
+            with tree.refusing_deep_nesting(name):
+                tree.dumps(node, definitions)
+        except StateError:
+            raise
+        except Exception as error:  # A pickler may raise anything.
+            raise StateError(
+                f"the entry {name!r} can't be pickled: {error}. Leave that value out of the state dict"
+            ) from error
+
+
+def _require_no_cycle(nodes: Mapping[str, Any]) -> None:
+    """Refuse objects whose state dicts contain each other. They can be pickled, but a checkpoint can't name them."""
+    for name, node in nodes.items():
+        with tree.refusing_deep_nesting(name):
+            tree.leaves({name: node})
+
+
+def _trained_keys(properties: Mapping[Property, str], names: Collection[str]) -> list[str]:
+    """Return the keys of the tensors that require gradients, within the entries with the given names."""
+    return [
+        property_id.key
+        for property_id, value in properties.items()
+        if property_id.name == "requires_grad" and value == "True" and tree.belongs_to(property_id.key, names)
+    ]
+
+
+def _parameters_of(owner: Any) -> list[torch.Tensor]:
+    """Return the parameters of a module or an optimizer. The owner is None if it has been freed."""
+    if isinstance(owner, torch.nn.Module):
+        return list(owner.parameters())
+    return [parameter for group in getattr(owner, "param_groups", ()) for parameter in group["params"]]
