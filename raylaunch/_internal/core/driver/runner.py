@@ -146,7 +146,7 @@ def execute_run(
     team_group = run_folders.team_group() if options.log_dir else None
     if pickled_call is not None:
         script_mistakes.refuse_further_copy(environment.variables)
-        script_mistakes.refuse_drivers_context(pickled_call.variable_names, environment.variables)
+        script_mistakes.refuse_drivers_context(pickled_call, environment.variables)
         script_mistakes.refuse_shared_memory(pickled_call, environment.variables)
     connect(options)
 
@@ -491,7 +491,6 @@ def prepare_log_directory(ray_session_dir: str, folder: str, team_group: int | N
         return
     if team_group is not None:
         run_folders.share_with_group(folder, team_group)
-    run_folders.link_first_journal(folder)
     run_folders.link_latest(folder)
 
 

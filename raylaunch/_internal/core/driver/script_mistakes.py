@@ -7,11 +7,13 @@ A port from `mp.spawn` may also expect the ranks to share its tensors, or to run
 from __future__ import annotations
 
 import ast
-import inspect
+import dis
+import itertools
 import linecache
 import logging
 import sys
-from collections.abc import Collection, Iterator, Mapping
+import traceback
+from collections.abc import Iterator, Mapping
 from types import CodeType
 
 import ray
@@ -25,7 +27,10 @@ from raylaunch._internal.private_apis import ray_private
 
 #: The variable in which a user lists the refusals that don't apply to the program.
 ALLOW = "RAYLAUNCH_ALLOW"
-_NUMBERS = {"rank", "local_rank", "node_rank", "world_size", "local_world_size"}
+#: The prefixes of the instructions that read a variable, that assign to one, and that can end a statement.
+_LOADS = ("LOAD_NAME", "LOAD_GLOBAL", "LOAD_FAST", "LOAD_DEREF", "LOAD_CLOSURE")
+_STORES = ("STORE_NAME", "STORE_GLOBAL", "STORE_FAST", "STORE_DEREF")
+_ENDS = ("STORE", "POP", "JUMP", "NOT_TAKEN", "RETURN", "RAISE", "RERAISE", "DELETE")
 _SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 
 
@@ -66,9 +71,7 @@ def refuse_shared_memory(call: PickledCall, environ: Mapping[str, str]) -> None:
         " changes reach neither the driver nor the other ranks. Remove the call of share_memory, and return the results"
         f' from train_fn. If the ranks only read the tensor, set os.environ["{ALLOW}"] = "shared_memory" before the run'
     )
-    if call.is_shared_on_purpose and _is_first_start(environ):
-        raise ConfigError(problem)
-    logging.getLogger("raylaunch").warning(problem)
+    _object_to(problem, is_refused=call.is_shared_on_purpose and _is_first_start(environ))
 
 
 def find_top_level_seed(environ: Mapping[str, str]) -> str:
@@ -93,79 +96,73 @@ def _is_first_start(environ: Mapping[str, str]) -> bool:
     return not changed_objects.has_driver_trained and environ.get("SLURM_RESTART_COUNT", "0") in ("", "0")
 
 
-def refuse_drivers_context(sent_names: Collection[str], environ: Mapping[str, str]) -> None:
+def refuse_drivers_context(call: PickledCall, environ: Mapping[str, str]) -> None:
     """Raise `ConfigError` if a variable that the ranks receive was computed from the driver's `get_context()`.
 
-    The pickler can refuse a `Context`, but not a number, so this function follows the assignments in the source.
-    A score that the driver has computed on the context's device is harmless, but looks the same. So the driver's later
-    runs aren't refused for a value that has passed through another call, unless the code also names a rank or a size.
-
-    Args:
-        sent_names: The names of the global and enclosing variables that were pickled with the function.
-        environ: The driver's environment.
+    The pickler can refuse a `Context`, but not a number. A subclass of `int` would break `yaml.safe_dump` and
+    `torch.load` in a program without a launcher, and would miss `rank == 0`. So `_follow_context` reads the bytecode.
     """
-    if not current.driver_calls or "context" in environ.get(ALLOW, ""):
+    if "context" in environ.get(ALLOW, ""):
         return
-    problem = _find_context_value(sent_names, through_calls=True)
-    is_first_run = not changed_objects.has_driver_trained
-    if problem and (is_first_run or _find_context_value(sent_names, through_calls=False)):
-        raise ConfigError(problem)
-    if problem:
-        logging.getLogger("raylaunch").warning(problem)
-
-
-def _find_context_value(sent_names: Collection[str], *, through_calls: bool) -> str | None:
-    """Return a message about a variable that comes from the driver's context, and that the ranks receive."""
-    running_lines = {caller.frame.f_code: caller.lineno for caller in inspect.stack(context=0)}
-    for calls in list(current.driver_calls):
-        has_numbers = any(_NUMBERS.intersection(code.co_names) for code, _, is_script in calls if is_script)
-        for code, line, is_script in calls:
-            names, is_returned = _follow_value(code, line, through_calls=through_calls or has_numbers)
-            is_class_body = code.co_name != "<module>" and not code.co_flags & inspect.CO_OPTIMIZED
-            # If this code is waiting for the run, its current statement names the run's arguments.
-            statements = [node for node in _statements(code) if _spans(node, running_lines.get(code, 0))]
-            passed_names = {name for node in statements[-1:] for name in _names(getattr(node, "value", None))}
-            shared_names = set(sent_names).difference(code.co_varnames)
-            if is_script and not is_class_body and (used_names := names & (passed_names | shared_names)):
-                return (
-                    f"train_fn gets the variable {min(used_names)!r}, which comes from a call of get_context() in the"
-                    f" driver ({code.co_filename}:{line}). The driver is rank 0 of 1 on the CPU, and all ranks would"
-                    " use its value. Call get_context() and compute the value inside train_fn. If all ranks should get"
-                    f' the driver\'s value, set os.environ["{ALLOW}"] = "context" before the run'
+    for stack in list(current.driver_calls):
+        may_be_evaluation = False
+        for code, offset, line, is_script in stack:
+            sent_names, is_returned = _follow_context(code, offset, call)
+            if is_script and sent_names:
+                problem = (
+                    f"train_fn gets the variable {min(sent_names)!r}, which comes from a call of get_context() in the"
+                    f" driver ({code.co_filename}:{line}). The driver is rank 0 of 1 on the CPU, and"
+                    " all ranks would use its value. Call get_context() and compute the value inside train_fn. If all"
+                    f' ranks should get the driver\'s value, set os.environ["{ALLOW}"] = "context" before the run'
                 )
-            if not is_returned and not (is_class_body and names):
+                _object_to(problem, is_refused=_is_first_start(environ) or not may_be_evaluation)
+            if not is_returned:
                 break
-    return None
+            # The result of `evaluate(model)` is right even if that function has divided by the world size.
+            may_be_evaluation |= code.co_argcount > 0
 
 
-def _follow_value(code: CodeType, line: int, *, through_calls: bool) -> tuple[set[str], bool]:
-    """Return the variables that `code` computes from the call in a line, and whether its caller gets such a value."""
-    names: set[str] = set()
-    is_returned = code.co_name in ("<lambda>", "<listcomp>", "<dictcomp>", "<setcomp>", "<genexpr>")
-    for node in _statements(code):
-        is_derived = _spans(node, line) or bool(names & _names(getattr(node, "value", None)))
-        call_count = sum(isinstance(part, ast.Call) for part in ast.walk(getattr(node, "value", None) or ast.Pass()))
-        is_derived &= through_calls or call_count <= int(_spans(node, line))
-        if isinstance(node, (ast.Assign, ast.AnnAssign, ast.AugAssign)):
-            targets = node.targets if isinstance(node, ast.Assign) else [node.target]
-            if is_derived:
-                names.update(*map(_names, targets))
-            elif isinstance(node, ast.Assign) and node.col_offset == 0:  # The script has replaced the value.
-                names -= {target.id for target in targets if isinstance(target, ast.Name)}
-        elif is_derived and isinstance(node, _SCOPES):  # The call is in a default value or in the body of a class.
-            names.add(node.name)
-        is_returned |= is_derived and isinstance(node, ast.Return)
-    return names, is_returned or "self" in names
+def _follow_context(code: CodeType, offset: int, call: PickledCall) -> tuple[set[str], bool]:
+    """Follow the result of the call at `offset` through the assignments of `code`, but not into a loop's variable.
+
+    The context's device is followed only if the ranks receive a device, because a score doesn't depend on its device.
+
+    Returns:
+        The derived variables that the ranks receive, and whether the caller of `code` gets a derived value.
+    """
+    run_offset = next((frame.f_lasti for frame, _ in traceback.walk_stack(None) if frame.f_code is code), -1)
+    sent = call.variable_names.difference(code.co_varnames)
+    derived: set[str] = set()
+    source = ""  # This is the derived variable or call that the current statement has used.
+    last_variable = ""
+    is_returned = False
+    for instruction, following in itertools.pairwise(dis.get_instructions(code)):
+        # Python 3.13 joins two instructions for local variables into one, whose argument is a pair.
+        variables = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
+        is_followed = call.has_device or following.argval != "device"
+        if instruction.offset <= offset < following.offset and is_followed:
+            source = "get_context()"
+        elif instruction.offset <= run_offset < following.offset:
+            return derived & {source, *sent}, False  # This call waits for the run, and may pass `source` to it.
+        elif instruction.opname.startswith(_LOADS):
+            last_variable = variables[-1]
+            source = min(derived.intersection(variables), default=source) if is_followed else source
+        elif instruction.opname in ("STORE_ATTR", "STORE_SUBSCR") and source:
+            derived.add(last_variable)
+        elif instruction.opname.startswith(_STORES):
+            derived = derived.union(variables) if source else derived.difference(variables)
+        is_returned |= bool(source) and following.opname == "RETURN_VALUE"
+        if instruction.opname == "FOR_ITER" or (following.starts_line and instruction.opname.startswith(_ENDS)):
+            source = ""
+    # A constructor and the body of a class hand their values over without returning them.
+    is_in_object = "self" in derived or (bool(derived) and "__qualname__" in code.co_names)
+    return derived & sent, is_returned or is_in_object
 
 
-def _statements(code: CodeType) -> list[ast.stmt]:
-    """Return the statements of a module or function in order. A nested definition counts as one statement."""
-    scope: ast.AST = _parse(code.co_filename)
-    if code.co_name != "<module>":
-        definitions = [node for node in ast.walk(scope) if isinstance(node, _SCOPES) and node.name == code.co_name]
-        later_definitions = [node for node in definitions if node.lineno >= code.co_firstlineno]
-        scope = min(later_definitions, key=lambda node: node.lineno, default=ast.Pass())
-    return [node for node in _descendants(scope) if isinstance(node, ast.stmt)]
+def _object_to(problem: str, *, is_refused: bool) -> None:
+    if is_refused:
+        raise ConfigError(problem)
+    logging.getLogger("raylaunch").warning(problem)
 
 
 def _parse(path: str) -> ast.Module:
@@ -180,10 +177,6 @@ def _descendants(parent: ast.AST) -> Iterator[ast.AST]:
         yield node
         if not isinstance(node, _SCOPES):
             yield from _descendants(node)
-
-
-def _spans(node: ast.stmt, line: int) -> bool:
-    return node.lineno <= line <= (node.end_lineno or node.lineno)
 
 
 def _names(expression: ast.AST | None) -> set[str]:

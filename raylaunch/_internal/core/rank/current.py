@@ -25,18 +25,18 @@ build_context: Callable[[], None]
 #: pickled along with the context.
 shards: Any = None
 #: The main script's calls that have obtained a context outside a rank. Each is a stack that begins with the innermost
-#: frame. A frame has its code, its line, and whether it belongs to the script.
-driver_calls: set[tuple[tuple[CodeType, int, bool], ...]] = set()
+#: frame. A frame has its code, the offset and line of its call, and whether it belongs to the script.
+driver_calls: set[tuple[tuple[CodeType, int, int, bool], ...]] = set()
 #: A call through these packages is raylaunch's own, or belongs to a task or a test rather than to the main script.
 _OTHER_CALLERS = frozenset({"raylaunch", "ray", "_pytest"})
 
 
 def note_driver_call(frame: FrameType | None) -> None:
     """Remember a call of `get_context` outside a rank, if the main script has made it, directly or through helpers."""
-    stack: list[tuple[CodeType, int, bool]] = []
+    stack: list[tuple[CodeType, int, int, bool]] = []
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))
-        stack.append((frame.f_code, frame.f_lineno, module == "__main__"))
+        stack.append((frame.f_code, frame.f_lasti, frame.f_lineno, module == "__main__"))
         is_top_level = frame.f_code.co_name == "<module>"
         if is_top_level and module == "__main__":
             driver_calls.add(tuple(stack))
@@ -50,7 +50,7 @@ def forget_calls_within(train_fn: Callable[..., Any]) -> None:
     """Forget the calls from a trial of `train_fn` in the driver, because each rank makes these calls again."""
     function = train_fn.func if isinstance(train_fn, functools.partial) else train_fn
     for stack in list(driver_calls):
-        if any(code is getattr(function, "__code__", None) for code, _, _ in stack):
+        if any(code is getattr(function, "__code__", None) for code, *_ in stack):
             driver_calls.discard(stack)
 
 
