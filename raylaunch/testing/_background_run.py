@@ -70,8 +70,8 @@ class BackgroundRun(Generic[Value_co]):
 
     Attributes:
         id: The run's ID, which is random unless `run_id` was given.
-        journal: A link to the run's journal. If `log_dir` already contained a run with this ID, the link leads to that
-            run's journal: use `result().journal`.
+        journal: The journal of the latest submission with this ID. If several runs in `log_dir` have the ID, use
+            `result().journal`.
 
     Example:
         ::
@@ -89,7 +89,7 @@ class BackgroundRun(Generic[Value_co]):
             arguments["log_dir"] = default_log_dir() or os.path.join(cluster.log_dir, "raylaunch")
 
         self.id: str = arguments["run_id"]
-        self.journal = Path(local_path(str(arguments["log_dir"])), str(self.id), "journal.jsonl")
+        self.journal = Path(local_path(str(arguments["log_dir"])), str(self.id), "latest", "journal.jsonl")
         self._cluster = cluster
         self._result: RunResult[Value_co] | None = None
         self._error: BaseException | None = None

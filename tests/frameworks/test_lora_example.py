@@ -40,7 +40,7 @@ def test_the_example_survives_a_killed_rank_and_a_lost_node(changing_nodes, tmp_
     command = CommandLine(changing_nodes, tmp_path, [*launcher, str(EXAMPLE), *OPTIONS, f"--output_dir={disturbed}"])
 
     def steps_made() -> int:
-        logs_of_rank_0 = tmp_path.glob("runs/lora/generation_*/0/stdout.log")
+        logs_of_rank_0 = tmp_path.glob("runs/lora/latest/generation_*/0/stdout.log")
         return sum(log.read_text().count("'grad_norm'") for log in logs_of_rank_0)
 
     def wait_for_steps(count: int) -> None:
@@ -64,7 +64,7 @@ def test_the_example_survives_a_killed_rank_and_a_lost_node(changing_nodes, tmp_
         int, re.findall(r"continuing from the snapshot of step (\d+)", command.stderr)
     )
     assert 0 < first_snapshot <= second_snapshot
-    last_log = tmp_path / "runs/lora/generation_3/0/stdout.log"
+    last_log = tmp_path / "runs/lora/latest/generation_3/0/stdout.log"
     assert last_log.read_text().count("'grad_norm'") == STEPS - second_snapshot
     assert logged(disturbed, "learning_rate") == logged(undisturbed, "learning_rate")
     assert logged(disturbed, "loss") == pytest.approx(logged(undisturbed, "loss"), abs=1e-3)

@@ -93,7 +93,7 @@ def test_both_trainers_keep_the_same_best_checkpoints_after_a_kill(fit, programs
     assert results[OURS].return_value == 3  # The function returns the epoch at which it has resumed.
     assert len(list(Path(results[OURS].path).glob("checkpoint_2*"))) == 3
 
-    (journal,) = tmp_path.glob("runs/run-*/journal.jsonl")
+    (journal,) = tmp_path.glob("runs/run-*/latest/journal.jsonl")
     page = tmp_path / "report.html"
     subprocess.run([sys.executable, "-m", "raylaunch", "report", journal, "--output", page], check=True)
     assert "score" in page.read_text()

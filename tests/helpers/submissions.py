@@ -9,7 +9,7 @@ from pathlib import Path
 from raylaunch._internal.core.coordinator.journal import Journal
 from raylaunch._internal.core.driver.runner import prepare_log_directory
 from raylaunch._internal.core.system.paths import make_rank_directory
-from raylaunch._internal.core.system.run_folders import STATUS_FILE, link_latest, new_submission
+from raylaunch._internal.core.system.run_folders import STATUS_FILE, new_submission
 from raylaunch._internal.plugins.status.driver_files import write_beside_journal
 from tests.helpers.specs import make_status
 
@@ -22,7 +22,6 @@ def submit(log_dir, run, output, state, *, generation=1, age=0.0, team_group=Non
     journal.close()
     for number in range(1, generation + 1):
         Path(make_rank_directory(folder, number, 0).stdout).write_text(f"{output}\n")
-        link_latest(folder, number)
     at = time.time() - age
     write_beside_journal(make_status(run, state, generation=generation, journal=journal.path, started=at, written=at))
     os.utime(Path(folder, STATUS_FILE), (at, at))

@@ -47,7 +47,7 @@ class Training:
 
     def warm(self) -> None:
         """Wait until the spares for the next failure are ready, if there are any."""
-        journals = list(self.folder.glob("logs/*/journal.jsonl"))
+        journals = list(self.folder.glob("logs/*/latest/journal.jsonl"))
         for journal in journals:
             eventually(lambda: _has_spares(journal), "ready spares")  # noqa: B023 - it is waited for here
 

@@ -149,7 +149,7 @@ class RunFinder(contextlib.ExitStack):
 
     def _find_submission(self, path: str) -> FoundRun:
         journal = path
-        if os.path.isdir(path):  # A run's folder stands for its latest submission, but its link leads to the first.
+        if os.path.isdir(path):  # A run's folder stands for its latest submission.
             journal = [os.path.join(path, JOURNAL_FILE), *journals_in(path)][-1]
         with contextlib.suppress(ConfigError, ConnectionError):
             for run in self.known():

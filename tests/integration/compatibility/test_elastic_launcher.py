@@ -108,7 +108,7 @@ def test_every_rank_knows_its_place(one_node, tmp_path, capfd, caplog):
 
     for rank in range(2):
         assert (tmp_path / f"destroyed-{rank}").exists()
-        folder = tmp_path / "where" / "generation_1" / str(rank)
+        folder = tmp_path / "where" / "latest" / "generation_1" / str(rank)
         assert (folder / "stdout.log").read_text() == f"out of {rank}\n"
         stderr_lines = (folder / "stderr.log").read_text().splitlines()  # torch may warn while the rank joins.
         assert [line for line in stderr_lines if "err of" in line] == [f"err of {rank}"]
@@ -157,7 +157,7 @@ def test_a_launch_is_debugged_saved_and_stopped_as_documented(one_node, python, 
 
     def is_at_breakpoint() -> bool:
         assert driver.poll() is None, driver.communicate()
-        return any("ray debug" in log.read_text() for log in tmp_path.glob("runs/*/generation_1/0/*.log"))
+        return any("ray debug" in log.read_text() for log in tmp_path.glob("runs/*/latest/generation_1/0/*.log"))
 
     driver = python(DRIVER, str(tmp_path), RAY_ADDRESS=one_node.address)
     eventually(is_at_breakpoint, "the rank waits for a debugger")

@@ -185,7 +185,7 @@ def test_runs_at_once_do_not_disturb_each_other(one_node, start, gate):
     failing.running()
     other.running()
     with pytest.raises(raylaunch.RunInUseError, match=other.id):
-        raylaunch.run(print, run_id=other.id, log_dir=other.journal.parents[1], **NO_GROUP)
+        raylaunch.run(print, run_id=other.id, log_dir=other.journal.parents[2], **NO_GROUP)
     one_node.kill_worker(failing, 0)
     failing.running(generation=2)
     gate("enough").touch()

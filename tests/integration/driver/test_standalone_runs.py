@@ -107,7 +107,7 @@ def test_all_runs_are_found_also_after_their_end(standalone, tmp_path):
     assert second.exit_code() == 130
 
     assert states() == {"a": "stopped", "b": "stopped"}
-    (journal,) = (tmp_path / "logs" / "b").glob("*.jsonl")
+    (journal,) = (tmp_path / "logs" / "b").glob("latest/*.jsonl")
     history = History(str(journal))
     seconds_before_journal = history.header.time - history.run.began
     assert seconds_before_journal > 0.1

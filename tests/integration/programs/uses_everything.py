@@ -89,9 +89,9 @@ with LocalCluster(nodes=1, cpus=2) as cluster:
     assert isinstance(training.error(), raylaunch.RunStoppedError)
     assert Path("saved").exists()
 
-    assert cli.main(["report", "my-run/journal.jsonl", "-o", "run.html"]) == 0
+    assert cli.main(["report", "my-run/latest/journal.jsonl", "-o", "run.html"]) == 0
     assert "my-run" in Path("run.html").read_text()
-    assert cli.main(["replay", "my-run/journal.jsonl"]) == 0
+    assert cli.main(["replay", "my-run/latest/journal.jsonl"]) == 0
 
     assert "sum 6" in command("run", "--nproc-per-node=2", "--spares=0", "--rdzv-id=script", "script.py")
     assert "sum 6" in command("logs", "script")

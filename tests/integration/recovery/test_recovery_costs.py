@@ -64,5 +64,5 @@ def test_the_wait_for_old_ranks_is_shown_and_counted(one_node, command, tmp_path
     eventually(lambda: run.stderr.count("--shutdown-timeout") == 2, "a message about the wait after the last failure")
     (run.out / "enough-1").touch()
     assert run.exit_code() == 1
-    record = History(str(next((tmp_path / "runs").glob("*/journal.jsonl")))).run
+    record = History(str(next((tmp_path / "runs").glob("*/latest/journal.jsonl")))).run
     assert record.costs.reforming_seconds > 3

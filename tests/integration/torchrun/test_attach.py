@@ -64,7 +64,7 @@ def test_every_launcher_reports_the_failure(one_node, command, tmp_path):
     table = first.stderr[first.stderr.index("train.py FAILED") :]
     assert "rank      : 1 (local_rank: 1)" in table
     assert "exitcode  : 5" in table
-    stderr = tmp_path / "runs/same-a/generation_1/1/stderr.log"
+    stderr = tmp_path / "runs/same-a/latest/generation_1/1/stderr.log"
     assert stderr.read_text() == "out of luck\n"
     assert f"stderr    : {stderr.resolve()}" in table
     assert "out of luck" in table

@@ -68,7 +68,7 @@ def test_torchs_own_config_restarts_a_function_and_gives_its_values(one_node, tm
         assert (seen["argv"], seen["env"]["PWD"]) == (sys.argv, os.getcwd())
         assert (seen["env"]["MY_FLAG"], seen["env"]["ROLE_NAME"]) == ("on", "trainer")
         # With several NUMA nodes the ranks are bound. Otherwise a message gives the reason.
-        stderr = tmp_path / "runs" / config.run_id / "generation_2" / str(rank) / "stderr.log"
+        stderr = tmp_path / "runs" / config.run_id / "latest" / "generation_2" / str(rank) / "stderr.log"
         assert len(seen["cpus"]) < (os.cpu_count() or 1) or "no NUMA binding (node)" in stderr.read_text()
     assert told == [("torchelastic.worker.status.SUCCEEDED", "null")]  # as torch: once, for all ranks
     nothing_is_left(tmp_path / "runs")

@@ -60,7 +60,7 @@ def test_a_script_has_torchruns_environment_and_output(one_node, command, tmp_pa
         assert not [name for name in env if name.startswith(("RAY_ADDRESS", "RAY_JOB_", "RAY_AUTH_", "SLURM_"))]
         assert env["PYTHONBREAKPOINT"] == "0"  # not Ray's debugger
         assert env["WANDB_RUN_ID"] == ("job-7" if rank == "0" else f"job-7-rank{rank}")
-        assert (tmp_path / "runs/job-7/generation_1" / rank / "stdout.log").read_text() == f"hello from {rank}\n"
+        assert (tmp_path / "runs/job-7/latest/generation_1" / rank / "stdout.log").read_text() == f"hello from {rank}\n"
     assert "job-7" in run.stderr.splitlines()[0]  # the run's id is the first thing that a user sees
     notes = [text for text in run.stderr.splitlines() if "without effect" in text]
     assert len(notes) == 1
@@ -114,7 +114,7 @@ say(f"port-{RANK}", os.environ["MASTER_PORT"])
     assert re.search(message_pattern("rank 1 ... LookupError: no such column"), run.stderr)
     assert "1 recovery" in run.stderr
     assert "`raylaunch report " in run.stderr
-    (journal,) = (tmp_path / "runs").glob("*/journal.jsonl")
+    (journal,) = (tmp_path / "runs").glob("*/latest/journal.jsonl")
     assert History(str(journal)).header.program == "train.py"
 
 

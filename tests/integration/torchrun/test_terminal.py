@@ -71,7 +71,7 @@ class Shell:
         return termios.tcgetattr(self.slave)[3]
 
     def log(self, rank, stream):
-        return (self.folder / f"runs/t/generation_1/{rank}/{stream}.log").read_text()
+        return (self.folder / f"runs/t/latest/generation_1/{rank}/{stream}.log").read_text()
 
     def close(self):
         for process in [*psutil.Process(self.process.pid).children(recursive=True), self.process]:

@@ -103,7 +103,7 @@ def test_a_failed_runs_error_is_the_users_own(forks, one_node, logs):
     assert "in read_prices" in str(error)
     assert f"{Path(raylaunch.__file__).parent}/" not in str(error)  # The traceback begins with the user's code.
     assert pickle.loads(pickle.dumps(error)).root_cause == cause
-    stderr = Path(logs, error.run_id, f"generation_{cause.generation}", str(cause.rank), "stderr.log")
+    stderr = Path(logs, error.run_id, "latest", f"generation_{cause.generation}", str(cause.rank), "stderr.log")
     assert "DataError: no euros in prices" in stderr.read_text()
 
 

@@ -6,6 +6,7 @@ import json
 import os
 import shlex
 import shutil
+import subprocess
 import time
 from pathlib import Path
 
@@ -45,20 +46,18 @@ def states(output):
 def test_a_second_submission_leaves_the_first_alone(log_dir, output):
     first = submit(log_dir, "job", "first", Activity.FAILED, generation=2)
     second = submit(log_dir, "job", "second", Activity.FINISHED)
-    link_latest(str(first), 3)  # as a node of the first submission, which is late
+    link_latest(str(first))  # as a node of the first submission, which is late
     run_folder = log_dir / "job"
     assert (first / "generation_1/0/stdout.log").read_text() == "first\n"
-    assert (run_folder / "generation_1/0/stdout.log").read_text() == output("logs", "job") == "second\n"
-    assert [path.name for path in run_folder.glob("generation_*")] == ["generation_1"]
+    assert (run_folder / "latest/generation_1/0/stdout.log").read_text() == output("logs", "job") == "second\n"
+    assert set(os.listdir(run_folder)) == {first.name, second.name, "latest"}
     assert (run_folder / "latest").resolve() == second
-    assert (run_folder / "journal.jsonl").resolve().parent == first
     assert states(output) == [("job", "failed"), ("job", "finished")]
 
 
 @pytest.mark.parametrize("links", ["kept", "followed", "dropped"])
 def test_a_copy_of_the_folder_is_enough(log_dir, tmp_path, output, links):
     names = [submit(log_dir, "job", text, Activity.FAILED).name for text in ("first", "second")]
-    (log_dir / "job/journal.metrics.json").write_text("{}")
     shutil.copytree(log_dir, tmp_path / "copy", symlinks=links != "followed")
     shutil.rmtree(log_dir)
     if links == "dropped":
@@ -71,6 +70,23 @@ def test_a_copy_of_the_folder_is_enough(log_dir, tmp_path, output, links):
         assert journals == [str(log_dir / "job" / name / "journal.jsonl") for name in names]
     with journals_of(journals[0]) as only:
         assert only == journals[:1]
+
+
+@pytest.mark.parametrize("links", ["kept", "followed"])
+def test_the_links_of_45fab7c2_or_their_copies_are_no_submission(log_dir, tmp_path, output, links):
+    """That release has linked `journal.jsonl` into the first submission, and `generation_1` into the second."""
+    archive = Path(__file__).parents[2] / "stored/45fab7c2/two-submissions.tar.gz"
+    subprocess.run(["tar", "-xzf", archive, "-C", tmp_path], check=True)
+    shutil.copytree(tmp_path / "format-2", log_dir / "format-2", symlinks=links == "kept")
+    assert states(output) == [("format-2", "failed"), ("format-2", "finished")]
+    assert output("logs", "format-2") == output("logs", f"{log_dir}/format-2") == "second submission, generation 1\n"
+    output("report", "format-2", "--output", str(tmp_path / "page.html"))
+    page = (tmp_path / "page.html").read_text()
+    assert "first submission, generation 2" in page
+    assert page.count('data-name="submission"') == 2
+
+    submit(log_dir, "format-2", "third", Activity.STOPPED)
+    assert sorted(state for _, state in states(output)) == ["failed", "finished", "stopped"]
 
 
 def test_a_run_has_died_once_its_status_is_old(log_dir, output):

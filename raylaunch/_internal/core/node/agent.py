@@ -550,9 +550,9 @@ class NodeAgent:
             if worker_id in self._workers:
                 self._background.start(self._run_rank(worker_id, self._workers[worker_id], assignment, batch.shards))
 
-        for update_logs in (link_latest, remove_old_logs):
-            # In a hanging log directory, these calls would use up the pool of threads that also kills the ranks.
-            threading.Thread(target=update_logs, args=(self._config.log_folder, generation), daemon=True).start()
+        # In a hanging log directory, these calls would use up the pool of threads that also kills the ranks.
+        threading.Thread(target=link_latest, args=(self._config.log_folder,), daemon=True).start()
+        threading.Thread(target=remove_old_logs, args=(self._config.log_folder, generation), daemon=True).start()
 
     async def _run_rank(self, worker_id: int, worker: NodeWorker, assignment: Assignment, shards: Any) -> None:
         """Promote one worker, wait until its function or script has finished, and report the outcome."""

@@ -5,9 +5,9 @@ A *submission* is one start of a run. It writes one folder, whose name the drive
     <root>/<run id>/<submission>/journal.jsonl, journal.metrics.json, status.json     on the driver's node
     <root>/<run id>/<submission>/generation_<n>/<rank>/                               on the rank's node
 
-The root is `log_dir` or, by default, a directory in Ray's session directory. The links in `<run id>/` are only for
-people, because some file systems have no links. Earlier releases wrote their journals and generations directly into
-`<run id>/`. Those files stay where they are, since such a run may still be writing them.
+The root is `log_dir` or, by default, a directory in Ray's session directory. The link `<run id>/latest` is only for
+people, because some file systems have no links. Earlier releases wrote their journals and generations, or links to
+them, directly into `<run id>/`. Those files stay where they are, since such a run may still be writing them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ import filecmp
 import os
 import re
 import shutil
-from pathlib import Path
 
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.failures.errors import ConfigError
@@ -84,7 +83,7 @@ def journals_in(run_folder: str) -> list[str]:
     old_journals = sorted(filter(_OLD_JOURNAL.fullmatch, entries), key=lambda name: (len(name), name))
     journals = [f"{name}/{JOURNAL_FILE}" for name in sorted(filter(_SUBMISSION.fullmatch, entries))]
     paths = [f"{run_folder}/{name}" for name in old_journals + journals]
-    with contextlib.suppress(OSError):  # `scp -r` turns the link to the first journal into a copy.
+    with contextlib.suppress(OSError):  # `scp -r` turns 45fab7c2's link to the first journal into a copy.
         if old_journals and journals and filecmp.cmp(paths[0], paths[len(old_journals)], shallow=False):
             return paths[1:]
     return paths
@@ -115,32 +114,17 @@ def rank_folder(folder: str, generation: int, rank: int) -> str:
     return os.path.join(folder, f"generation_{generation}", str(rank))
 
 
-def link_first_journal(folder: str) -> None:
-    """Make the run's `journal.jsonl` and `journal.metrics.json` lead to this submission's, unless they exist."""
-    submission = os.path.basename(folder)
-    with contextlib.suppress(OSError), shared_folders.own_folder(os.path.dirname(folder)) as run_folder:
-        for name in (JOURNAL_FILE, "journal.metrics.json"):
-            (run_folder / name).symlink_to(f"{submission}/{name}")
-
-
-def link_latest(folder: str, generation: int | None = None) -> None:
-    """Make the run's `latest` and `generation_<n>` lead into this submission, unless a later submission exists."""
-    submission = os.path.basename(folder)
+def link_latest(folder: str) -> None:
+    """Create a submission's folder, and make the run's `latest` lead to the newest submission."""
     with contextlib.suppress(OSError):
         make_submission_folder(folder)
         with shared_folders.own_folder(os.path.dirname(folder)) as run_folder:
-            if submission != max(filter(_SUBMISSION.fullmatch, os.listdir(run_folder)), default=None):
-                return
-            generations = list(run_folder.glob("generation_*"))
-            for link in [run_folder / "latest", *generations]:
-                if _linked_submission(link) not in (None, submission):
-                    link.unlink(missing_ok=True)
-            with contextlib.suppress(FileExistsError):
-                (run_folder / "latest").symlink_to(submission)
-            # Among the generations of an earlier release, a link would look like a part of that release's run.
-            has_old_layout = any(path.is_dir() and not path.is_symlink() for path in generations)
-            if generation is not None and not has_old_layout:
-                (run_folder / f"generation_{generation}").symlink_to(f"{submission}/generation_{generation}")
+            newest = max(filter(_SUBMISSION.fullmatch, os.listdir(run_folder)), default="")
+            link = run_folder / "latest"
+            # Many nodes may share the folder, and a reader would miss the link while one of them replaces it.
+            if link.is_symlink() and os.readlink(link) != newest:
+                link.unlink()
+            link.symlink_to(newest)
 
 
 def remove_old_logs(folder: str, generation: int, kept: int = 100) -> None:
@@ -150,13 +134,3 @@ def remove_old_logs(folder: str, generation: int, kept: int = 100) -> None:
             number = directory.name.rpartition("_")[2]
             if number.isdecimal() and 1 < int(number) <= generation - kept:
                 shutil.rmtree(directory, ignore_errors=True)
-                link = checked_folder / ".." / directory.name
-                if _linked_submission(link) == os.path.basename(folder):
-                    link.unlink(missing_ok=True)
-
-
-def _linked_submission(link: Path) -> str | None:
-    """Return the submission into which a link leads, or None if it isn't a link, or another node has removed it."""
-    with contextlib.suppress(OSError):
-        return os.readlink(link).partition("/")[0]
-    return None

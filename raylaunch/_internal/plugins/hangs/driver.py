@@ -11,7 +11,7 @@ from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.background import log_errors
-from raylaunch._internal.core.system.run_folders import link_latest, make_submission_folder, rank_folder
+from raylaunch._internal.core.system.run_folders import make_submission_folder, rank_folder
 from raylaunch._internal.plugins.hangs.commands import KeepStacks
 
 logger = logging.getLogger("raylaunch")
@@ -31,7 +31,6 @@ def _write_stacks(config: WorkerConfig, command: KeepStacks) -> None:
     def write() -> None:
         with log_errors(f"save the ranks' stacks to {path}"):
             make_submission_folder(config.log_folder)
-            link_latest(config.log_folder, command.generation)
             shared_folders.make_folder(path.parent, mode=0o777)
             shared_folders.write_text(path, command.text)
             logger.warning("rank stacks saved to %s (each node adds torch's flight recorder to its logs)", path)

@@ -10,7 +10,7 @@ from raylaunch._internal.core.system.paths import (
     is_safe_from_renaming,
     make_rank_directory,
 )
-from raylaunch._internal.core.system.run_folders import link_latest, new_submission, remove_old_logs
+from raylaunch._internal.core.system.run_folders import new_submission, remove_old_logs
 from raylaunch._internal.core.system.shared_folders import make_private
 
 
@@ -40,8 +40,6 @@ def test_the_first_and_last_logs_are_kept(tmp_path):
     for folder in (earlier, latest):
         for generation in range(1, 13):
             make_rank_directory(str(folder), generation, 0)
-            link_latest(str(folder), generation)
     remove_old_logs(str(latest), 12, 3)
-    for folder in (latest, latest.parent):
-        assert {path.name for path in folder.glob("generation_*")} == {f"generation_{n}" for n in (1, 10, 11, 12)}
+    assert {path.name for path in latest.glob("generation_*")} == {f"generation_{n}" for n in (1, 10, 11, 12)}
     assert len(list(earlier.iterdir())) == 12
