@@ -108,16 +108,16 @@ class DrivenState(State):
 
     def save_before_update(self) -> None:
         """Write a checkpoint in a step that the framework has abandoned before the optimizer's update."""
-        self._loop.saving.request("requested")
-        self._loop.saving.save_outside_loop(must_succeed=True)
+        self._loop.save_points.request("requested")
+        self._loop.save_points.save_outside_loop(must_succeed=True)
 
     def expect_continuation(self) -> None:
         """Let the checkpoint of `close` expire. A chain of stopped jobs would otherwise keep one for each job."""
-        self._loop.saving.expect_continuation()
+        self._loop.save_points.expect_continuation()
 
     def free_snapshots(self) -> None:
         """Free the snapshots of a training run that the framework has stopped, if its last step has a checkpoint."""
-        self._loop.saving.free_snapshots()
+        self._loop.save_points.free_snapshots()
 
     def abort(self) -> None:
         """Release the State's resources without saving."""

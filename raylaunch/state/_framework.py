@@ -35,7 +35,7 @@ from raylaunch.state._entries.objects import as_scheduler, is_stateful, make_nam
 from raylaunch.state._entries.tensors import local_shard
 from raylaunch.state._entries.tree import CheckpointUnpickler
 from raylaunch.state._format import GpuTensor, SmallTensor
-from raylaunch.state._loop.saving import FIRST_STEPS
+from raylaunch.state._loop.save_points import FIRST_STEPS
 from raylaunch.state._loop.training_stages import refuse_other_seed
 from raylaunch.state._run.messages import FRESH_START_ADVICE, Messages
 from raylaunch.state._run.peers import GROUP_TIMEOUT, PEER_TIMEOUT, PeerGroup
@@ -47,10 +47,10 @@ from raylaunch.state._run.run_link import (
     refuse_relative_path_on_own_disk,
 )
 from raylaunch.state._run.urls import absolute_path, describe_error, without_password
+from raylaunch.state._saving.checkpointer import REPEAT_SECONDS
 from raylaunch.state._saving.checkpoints.room import require_room_for_program
 from raylaunch.state._saving.checkpoints.root import StorageRoot, is_outage
 from raylaunch.state._saving.pacing import FallbackTimer, SaveInterval
-from raylaunch.state._saving.saver import REPEAT_SECONDS
 from raylaunch.state._saving.schedule import Schedule
 from raylaunch.state._saving.sources import describe_skip, saved_time
 

@@ -45,7 +45,7 @@ from raylaunch.state._loop.iteration import TrainingLoop
 from raylaunch.state._loop.status import EpochSection, LoopPhase
 from raylaunch.state._run.messages import FRESH_START_ADVICE, Messages, announce_long_wait
 from raylaunch.state._run.peers import PEER_TIMEOUT, PeerGroup, require_descriptors
-from raylaunch.state._run.run_link import RunLink, is_new_run, is_restart, refuse_relative_path_on_own_disk
+from raylaunch.state._run.run_link import RunLink, is_new_run, refuse_relative_path_on_own_disk
 from raylaunch.state._run.urls import absolute_path
 from raylaunch.state._saving.contents import CaptureError, StateContents
 from raylaunch.state._saving.pacing import SAVE_INTERVAL_SECONDS
@@ -249,7 +249,7 @@ class State:
         # The entries in `per_rank` can't be restored at another world size. An elastic run, which allows several world
         # sizes, resets these entries instead of failing.
         may_reset_per_rank = bool(per_rank) and can_resize()
-        saved = saver.restore(start=start, may_reset_per_rank=may_reset_per_rank, is_restart=is_restart())
+        saved = saver.restorer.restore(start=start, may_reset_per_rank=may_reset_per_rank)
 
         self._comparison = LoaderComparison(
             saved,
@@ -270,7 +270,7 @@ class State:
             messages=messages,
             run_link=run_link,
         )
-        self._loop.saving.save_after_exception()
+        self._loop.save_points.save_after_exception()
 
     @classmethod
     def peek(cls, path: str | os.PathLike[str] | None = None) -> SavedState | None:
@@ -885,8 +885,8 @@ class State:
             is_current=context.is_current,
             messages=messages,
             node_directory=Client().node_directory,
-            is_restart=context.restart_count > 0,
-            is_new_run=context.generation <= 1,
+            follows_failure=context.restart_count > 0,
+            is_first_generation=context.generation <= 1,
             is_optional=cls._has_optional_checkpoints,
             peers=peers,
         )

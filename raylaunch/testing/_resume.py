@@ -34,7 +34,7 @@ from raylaunch.state._entries.capture import is_array
 from raylaunch.state._entries.restore import is_comparable, is_same
 from raylaunch.state._loop import iteration
 from raylaunch.state._loop.ending import Ending
-from raylaunch.state._loop.saving import Saving
+from raylaunch.state._loop.save_points import SavePoints
 from raylaunch.state._state import State
 
 #: Tensors with up to this many elements are recorded in full. A larger tensor is split into about this many blocks,
@@ -294,7 +294,7 @@ def _train_and_record(
             """Continue training, because the check compares whole runs."""
             self._status.require_open()
 
-    class RecordingSaving(Saving):
+    class RecordingSavePoints(SavePoints):
         """Records the entries of each State in this rank at each boundary."""
 
         def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -325,7 +325,7 @@ def _train_and_record(
                 if not tree.belongs_to(key, _FRAMEWORK_KEYS)
             }
 
-    vars(iteration).update(Ending=UnpausedEnding, Saving=RecordingSaving)
+    vars(iteration).update(Ending=UnpausedEnding, SavePoints=RecordingSavePoints)
     _calls.scratch_directory = scratch_directory
     _protect_saved_files(older_than=started_at)
     try:

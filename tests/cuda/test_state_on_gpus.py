@@ -79,7 +79,7 @@ for step in state.steps(4):
         say(f"enqueued-{step}")
 page = state._loop._meter._page
 import statistics
-copy = statistics.median_low(state._loop._saver._copy_durations)
+copy = statistics.median_low(state._loop._saver._snapshotter._copy_durations)
 say(f"times-{RANK}", {"copy": copy, "training": page.loop_seconds - page.blocked})
 wait_for(f"times-{1 - int(RANK)}")
 sys.exit(1)

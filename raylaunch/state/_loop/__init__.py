@@ -27,15 +27,15 @@ error, so it only notes whether an exception was the cause (see `unwinding.py`).
 
 Each file uses only the files below it. The objects form no reference cycle, so an abandoned State is freed at once.
 
-    iteration.py   creates the other objects, and yields the steps, the epochs and the first loader's batches
-    ending.py      decides what `save`, `pause` and `close` do in each phase, such as after a `break`
-    saving.py      saves at a boundary, at the end, for a pause, and before a refusal
-    agreement.py   refuses a call that only some ranks make
-    counter.py     counts a step that has finished or was interrupted
-    checks.py      calls the checks of the program's steps
-    loaders.py     keeps the loaders' positions, and hands out the batches that count no steps
-    replay/        restores the random numbers, and replays an epoch's prologue
+    iteration.py        creates the other objects, and yields the steps, the epochs and the first loader's batches
+    ending.py           decides what `save`, `pause` and `close` do in each phase, such as after a `break`
+    save_points.py      saves at a boundary, at the end, for a pause, and before a refusal
+    agreement.py        refuses a call that only some ranks make
+    counter.py          counts a step that has finished or was interrupted
+    checks.py           calls the checks of the program's steps
+    loaders.py          keeps the loaders' positions, and hands out the batches that count no steps
+    replay/             restores the random numbers, and replays an epoch's prologue
     training_stages.py  refuses another seed for a complete training, unless a later stage has followed it
-    status.py      records where the loop is
-    unwinding.py   tells a `break` from an exception
+    status.py           records where the loop is
+    unwinding.py        tells a `break` from an exception
 """

@@ -1,4 +1,4 @@
-"""Notices and records mistakes in the program's steps. `Saving.refuse_mistakes` raises the error on all ranks."""
+"""Notices and records mistakes in the program's steps. `SavePoints.refuse_mistakes` raises the error on all ranks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raylaunch.state._checks.updates.omissions import OmissionCheck
 from raylaunch.state._checks.updates.partial_batches import PartialBatches
 from raylaunch.state._checks.updates.unused_state import UnusedStateCheck, cancel_all_checks
 from raylaunch.state._format import NO_LOOP
-from raylaunch.state._loop.saving import FIRST_STEPS
+from raylaunch.state._loop.save_points import FIRST_STEPS
 from raylaunch.state._loop.status import LoopStatus
 from raylaunch.state._run.messages import FRESH_START_ADVICE, Messages
 from raylaunch.state._run.run_link import is_new_run

@@ -14,7 +14,7 @@ from raylaunch.state._loop.agreement import require_same_step
 from raylaunch.state._loop.checks import StepChecks
 from raylaunch.state._loop.counter import StepCounter
 from raylaunch.state._loop.loaders import Loaders
-from raylaunch.state._loop.saving import PAUSE_ADVICE, Saving
+from raylaunch.state._loop.save_points import PAUSE_ADVICE, SavePoints
 from raylaunch.state._loop.status import EpochSection, LoopPhase, LoopStatus
 from raylaunch.state._run.messages import Messages
 from raylaunch.state._run.peers import PeerGroup
@@ -29,7 +29,7 @@ class Ending:
         self,
         status: LoopStatus,
         *,
-        saving: Saving,
+        save_points: SavePoints,
         counter: StepCounter,
         checks: StepChecks,
         loaders: Loaders,
@@ -40,7 +40,7 @@ class Ending:
         largest_world_size: int,
     ) -> None:
         self._status = status
-        self._saving = saving
+        self._save_points = save_points
         self._counter = counter
         self._checks = checks
         self._loaders = loaders
@@ -65,7 +65,7 @@ class Ending:
             self._peers.start_step_exchange(self._status.position.step)
         self._saver.wait_briefly()
         if self._saver.has_storage and self._peers.rank == 0 and not self.is_in_with_block:
-            self._saving.warn_unless_saved()
+            self._save_points.warn_unless_saved()
 
     def save(self, timeout: float, *, kind: Kind, wait: bool = True) -> None:
         """Implement `State.save`: write a checkpoint now or, inside the loop, at the next boundary."""
@@ -77,20 +77,22 @@ class Ending:
                 "save() can't write a checkpoint, because the State has no path. Pass path to State",
                 harmless_if="this run needs no checkpoint",
             )
-        self._saving.request(kind)
+        self._save_points.request(kind)
 
         if self._status.was_ended_by_exception():
             self._messages.warn("save() writes nothing after an exception in the loop, because a step may be half done")
         elif self._status.phase is LoopPhase.RUNNING:
-            self._saving.defer(wait=wait)
+            self._save_points.defer(wait=wait)
         elif self._status.phase is LoopPhase.EXITED_EARLY:
             self._complete_after_break(timeout)
         else:
-            require_same_step(self._saving.describe_request(), status=self._status, peers=self._peers, timeout=timeout)
-            self._saving.refuse_mistakes()
-            if self._saving.is_pausing:
-                self._saving.save_and_exit()
-            self._saving.save_outside_loop(must_succeed=True)
+            require_same_step(
+                self._save_points.describe_request(), status=self._status, peers=self._peers, timeout=timeout
+            )
+            self._save_points.refuse_mistakes()
+            if self._save_points.is_pausing:
+                self._save_points.save_and_exit()
+            self._save_points.save_outside_loop(must_succeed=True)
 
     def pause(self, timeout: float) -> None:
         """Implement `State.pause`, which is a `save` that is followed by an exit."""
@@ -99,7 +101,7 @@ class Ending:
             raise StateError("pause() can't save the training for the next run. Give the State a path")
         if self._status.was_ended_by_exception():
             raise StateError("pause() can't save after an exception in the loop, because a step may be half done")
-        self._saving.is_pausing = True
+        self._save_points.is_pausing = True
         self.save(timeout, kind="regular")  # A job that is requeued often must not displace the requested checkpoints.
 
     def close(self, timeout: float) -> None:
@@ -109,7 +111,7 @@ class Ending:
             return
 
         if not self._is_driven:  # The program may have left out the loop of a complete training.
-            self._saver.announce_resume()
+            self._saver.restorer.announce_resume()
         is_unfinished = self._status.is_unfinished
         if self._status.was_ended_by_exception() or (is_unfinished and self._status.is_handling_exception()):
             self._messages.warn("close() saves nothing after an exception in the loop, because a step may be half done")
@@ -128,18 +130,20 @@ class Ending:
 
         The current epoch counts as finished if the program has started to iterate over the loader in that epoch.
         """
-        self._saving.reject_pause_with_skipped_batches()
+        self._save_points.reject_pause_with_skipped_batches()
         self._counter.count_or_discard_interrupted_step()
         if self._status.kind == "epochs" and self._status.epoch_section is not EpochSection.PROLOGUE:
             self._counter.finish_epoch()
         require_same_step("leave the loop", status=self._status, peers=self._peers, timeout=timeout)
-        if self._saving.is_pausing:
+        if self._save_points.is_pausing:
             self._messages.warn(
                 "after a break, the resume may not be exact: the last step counts only if an optimizer has stepped, and"
                 f" the code below the break is skipped. {PAUSE_ADVICE}"
             )
-            self._saving.save_and_exit()
-        has_break_after_save = self._saving.has_deferred_save and self._status.remaining > 0 and not self._is_driven
+            self._save_points.save_and_exit()
+        has_break_after_save = (
+            self._save_points.has_deferred_save and self._status.remaining > 0 and not self._is_driven
+        )
         if has_break_after_save and self._saver.has_storage:
             self._messages.warn_about_mistake(
                 "break",
@@ -151,7 +155,7 @@ class Ending:
         self._status.position = replace(
             self._status.position, has_unseen_exit=has_unseen_exit, has_break_after_save=has_break_after_save
         )
-        self._saving.complete()
+        self._save_points.complete()
 
     def abort(self) -> None:
         """Close the State without saving. Keep the process groups, because other ranks may still be using them."""
@@ -161,7 +165,7 @@ class Ending:
         self._explain_out_of_memory(sys.exc_info()[1])
         if self._status.phase is LoopPhase.RUNNING and not self._status.has_planned_exit:
             self._saver.wait_briefly()
-        self._saving.close()
+        self._save_points.close()
 
         self._status.phase = LoopPhase.CLOSED
         self._loaders.close()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -20,10 +19,7 @@ from raylaunch.state._saving.candidates import CheckpointId
 from raylaunch.state._saving.checkpoints.checksums import UnreadableError
 from raylaunch.state._saving.checkpoints.storage import CheckpointStore, open_for_reading
 from raylaunch.state._saving.contents import garbage_collector_paused
-from raylaunch.state._saving.sources import SavedState, summarize_structure
-
-#: Reads the tensors with the given keys from the checkpoint.
-_Fill = Callable[[dict[str, torch.Tensor]], None]
+from raylaunch.state._saving.sources import Fill, SavedState, summarize_structure
 
 
 def load(path: str, entries: dict[str, Any], *, step: int | None) -> SavedState:
@@ -110,7 +106,7 @@ def _is_module(node: Any, structure: Structure) -> bool:
     return isinstance(node, SavedObject) and Property("class", node.key) not in structure.properties
 
 
-def _join(parts: list[SavedObject], key: str, structure: Structure, fill: _Fill) -> SavedObject:
+def _join(parts: list[SavedObject], key: str, structure: Structure, fill: Fill) -> SavedObject:
     """Return a saved module with the layers of all parts, and describe these layers in the structure under `key`."""
     items: dict[str, Any] = {}
     for part in parts:
@@ -135,7 +131,7 @@ def _join(parts: list[SavedObject], key: str, structure: Structure, fill: _Fill)
     return SavedObject(key=key, state=replace(parts[0].state, items=items))
 
 
-def _require_equal_copies(first: Leaf, second: Leaf, *, name: str, fill: _Fill) -> None:
+def _require_equal_copies(first: Leaf, second: Leaf, *, name: str, fill: Fill) -> None:
     """Raise `StateError` if two parts have different tensors of one name. Tied weights and tables have equal copies."""
     if first.key == second.key:
         return

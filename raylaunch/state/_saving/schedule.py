@@ -1,4 +1,4 @@
-"""Decides at which steps the ranks take a snapshot or begin a checkpoint, in State and in the frameworks' fallbacks.
+"""Lets the ranks agree on the time for a snapshot or a checkpoint, in State and in the frameworks' fallbacks.
 
 All ranks must save at the same steps, but their clocks differ, and past steps don't predict the duration of the next
 step. So the ranks never plan ahead by counting steps. Instead, they read their clocks between all steps, and combine
@@ -11,34 +11,17 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import NamedTuple
 
 import torch
 
 from raylaunch._client import Client
 from raylaunch.state._run.peers import PeerGroup
+from raylaunch.state._saving.due import Poll
 from raylaunch.state._saving.pacing import CHECKPOINT_DELAY_SECONDS
 
 #: The next step is expected to take as long as the shortest of this many recent steps. The shortest step is
 #: used so that a pause doesn't cause early saves.
 RECENT_STEPS = 5
-
-
-class Poll(NamedTuple):
-    """One rank's answers, or the result. In the result, a field is true if it is true on any rank."""
-
-    snapshot_is_too_early: bool = False
-    mirror_is_too_early: bool = False
-    checkpoint_is_due: bool = False
-    #: Whether the checkpoint is too late to wait any longer for a mirror.
-    checkpoint_is_overdue: bool = False
-    is_writing: bool = False
-    #: Whether a snapshot was still being checked or mirrored when the step began.
-    is_mirroring: bool = False
-    #: Whether the program has called neither `State.save` nor `State.pause` in the previous step.
-    lacks_request: bool = False
-    #: Whether `Messages.refuse_mistake` has recorded a mistake.
-    has_mistake: bool = False
 
 
 class Schedule:

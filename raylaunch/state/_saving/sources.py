@@ -1,6 +1,6 @@
 """Lists the snapshots and checkpoints from which a `State` can resume.
 
-`saver.py` uses the list to restore a State. `State.peek` uses it to read the newest saved values without any tensors.
+`restorer.py` uses the list to restore a State. `State.peek` uses it to read the newest saved values without tensors.
 """
 
 from __future__ import annotations
@@ -10,6 +10,8 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
+
+import torch
 
 from raylaunch._internal.failures.errors import CheckpointError, StateError
 from raylaunch._public import set_public_module
@@ -26,6 +28,8 @@ if TYPE_CHECKING:
     from raylaunch.state._saving.checkpoints.storage import CheckpointStore
 
 T = TypeVar("T")
+#: A function that fills tensors, which are given by key, from a snapshot or a checkpoint.
+Fill = Callable[[dict[str, torch.Tensor]], None]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 import raylaunch
-from raylaunch.state._saving.checkpoints import storage
+from raylaunch.state._saving.checkpoints import path_checks, storage
 from tests.unit.state.observations import error_of
 
 
@@ -52,7 +52,7 @@ def test_per_rank_entries_continue_with_the_advised_number_of_ranks(cluster, tmp
 
 def test_ranks_with_different_folders_need_a_shared_one(cluster, tmp_path):
     def in_its_own_folder(path):
-        storage.VISIBLE_SECONDS = 0.1
+        path_checks.VISIBLE_SECONDS = 0.1
         os.makedirs(own := tmp_path / str(dist.get_rank()), exist_ok=True)
         os.chdir(own)
         return counts(path, 2)

@@ -40,7 +40,7 @@ def chunk(key, size, start=0, end=None):
 def write(store, chunks, **values):
     contents = StateContents(values, per_rank={}, skip_frozen=(), peers=store.peers, messages=MESSAGES)
     capture = contents.capture(step=0, position=None)
-    store.write(capture, chunks)
+    store.write(capture, chunks, kind="regular", completes=False)
     return capture.structure
 
 

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from raylaunch import CheckpointError, PlannedExit, State, StateError, get_context
 from raylaunch._internal.core.protocol.commands import Notify
 from raylaunch._internal.core.protocol.control_page import write_notice
-from raylaunch.state._saving import saver
+from raylaunch.state._saving import checkpointer
 from raylaunch.state._saving.checkpoints import root
 from raylaunch.state._saving.checkpoints.files import CheckpointFiles
 from tests.helpers.forked_ranks import become_a_rank
@@ -24,7 +24,7 @@ from tests.unit.state.counters import new_state, resumed_step, train
 
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch):
-    monkeypatch.setattr(saver, "REPEAT_SECONDS", 0)
+    monkeypatch.setattr(checkpointer, "REPEAT_SECONDS", 0)
 
 
 def kinds(path):

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 
 import raylaunch
 from raylaunch._client import Client
-from raylaunch.state._saving.checkpoints import storage
+from raylaunch.state._saving.checkpoints import chunk_planner, storage
 from raylaunch.state._saving.saver import Saver
 from raylaunch.state._saving.snapshots import parts
 from tests.helpers.harness import eventually
@@ -27,7 +27,7 @@ from tests.unit.state.observations import error_of, steps_in
 
 @pytest.mark.parametrize(
     ("owner", "method"),
-    [(raylaunch.State, "__init__"), (parts.SnapshotPart, "fill"), (storage._ChunkPlanner, "resolve_data")],
+    [(raylaunch.State, "__init__"), (parts.SnapshotPart, "fill"), (chunk_planner.ChunkPlanner, "resolve_data")],
 )
 def test_a_frozen_rank_that_wakes_alters_no_snapshot_and_commits_nothing(cluster, tmp_path, owner, method):
     def add(amount, total):
@@ -123,7 +123,7 @@ def test_a_loader_worker_holds_no_snapshot_but_keeps_the_files_of_other_librarie
 
         def look_and_drop_the_state():
             inodes = held_inodes()
-            state._loop._saver._snapshot_store._parts.clear()
+            state._loop._saver._snapshotter.store._parts.clear()
             gc.collect()
             return inodes
 

@@ -13,7 +13,7 @@ import torch.distributed as dist
 import raylaunch
 from raylaunch._client import wait_until
 from raylaunch.state._run.peers import PeerGroup
-from raylaunch.state._saving import pacing, saver, schedule
+from raylaunch.state._saving import checkpointer, pacing, restorer, schedule, snapshotter
 from raylaunch.state._saving.snapshots import memory
 from tests.helpers.trainings import die
 
@@ -36,7 +36,8 @@ def steps_of_snapshots():
     now = 1e6 * dist.get_rank()
     step = 0
     snapshots = []
-    saver.time = schedule.time = pacing.time = types.SimpleNamespace(monotonic=lambda: now, time=lambda: now)
+    clock = types.SimpleNamespace(monotonic=lambda: now, time=lambda: now)
+    restorer.time = snapshotter.time = checkpointer.time = schedule.time = pacing.time = clock
 
     class SlowEntry:
         def state_dict(self):
@@ -52,7 +53,7 @@ def steps_of_snapshots():
         for _ in state.steps(100):
             now += 10
             step += 1
-            state._loop._saver._wait_for_vote()
+            state._loop._saver._snapshotter.wait()
     return [step for step in snapshots if 5 < step < 100]
 
 
@@ -76,9 +77,9 @@ def train_on_a_slow_network(mirror_seconds, *, last_step=None, **options):
     checkpoints = {}
     durations = itertools.chain(mirror_seconds, itertools.repeat(mirror_seconds[-1]))
     clock = types.SimpleNamespace(monotonic=lambda: now, time=lambda: now)
-    saver.time = schedule.time = pacing.time = memory.time = clock
+    restorer.time = snapshotter.time = checkpointer.time = schedule.time = pacing.time = memory.time = clock
     receive = PeerGroup.receive
-    copy_to_host = saver._copy_to_host
+    copy_to_host = checkpointer._copy_to_host
 
     def slow_receive(peers, tensor, rank, tag=0):
         nonlocal mirror_ends_at
@@ -93,12 +94,12 @@ def train_on_a_slow_network(mirror_seconds, *, last_step=None, **options):
         return copy_to_host(chunks, snapshot=snapshot)
 
     def threads_are_idle():
-        jobs = state._loop._saver
-        is_voting = saver._is_running(jobs._pending_vote) and now >= mirror_ends_at
-        return not is_voting and not saver._is_running(jobs._pending_checkpoint)
+        saver = state._loop._saver
+        is_voting = saver._snapshotter.vote.is_running() and now >= mirror_ends_at
+        return not is_voting and not saver.checkpointer.writer.is_running()
 
     PeerGroup.receive = slow_receive
-    saver._copy_to_host = observe_copy
+    checkpointer._copy_to_host = observe_copy
     state = raylaunch.State({}, per_rank={"count": torch.zeros(1)}, **options)
     steps = state.steps(99)
     for step in itertools.islice(steps, 60):

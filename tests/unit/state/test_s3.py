@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 import raylaunch
-from raylaunch.state._saving.checkpoints import root, storage
+from raylaunch.state._saving.checkpoints import directories, root
 from tests.helpers.trainings import die, train
 from tests.unit.state import counters
 from tests.unit.state.observations import error_of, first_step
@@ -32,7 +32,7 @@ def train_at(bucket, *args, **options):
 @pytest.mark.nightly
 def test_new_runs_continue_at_any_size_and_ignore_a_half_written_checkpoint(cluster, bucket):
     def dies_before_the_commit():
-        storage.CheckpointStore._commit = lambda *_: die()
+        directories.DirectoryManager.commit = lambda *_: die()
         train_at(bucket, 9)
 
     saved = cluster.run("ab", train_at, bucket, 2, agents=False)[0].weights

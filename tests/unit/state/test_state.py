@@ -27,8 +27,8 @@ from raylaunch._internal.core.rank.current import step_loop
 from raylaunch._internal.core.rank.progress import StepCounter
 from raylaunch.state._run.messages import Messages
 from raylaunch.state._run.peers import PeerGroup
-from raylaunch.state._saving import saver, schedule
-from raylaunch.state._saving.checkpoints import storage
+from raylaunch.state._saving import checkpointer, restorer, schedule, snapshotter
+from raylaunch.state._saving.checkpoints import chunk_planner, storage
 from raylaunch.state._saving.contents import StateContents
 from raylaunch.state._saving.snapshots import memory, parts, reader
 from tests.helpers.trainings import BATCH, SAMPLES, die, dies_at, train
@@ -55,7 +55,7 @@ def test_a_killed_rank_changes_no_bit(cluster, tmp_path):
         (memory.SnapshotStore, "mirror", 2),
         (memory.SnapshotStore, "commit", 2),
     ]
-    for phase in [*phases, (storage._ChunkPlanner, "resolve_data", 2), (reader.SnapshotReader, "_copy", 1)]:
+    for phase in [*phases, (chunk_planner.ChunkPlanner, "resolve_data", 2), (reader.SnapshotReader, "_copy", 1)]:
         assert cluster.run("ab", killed_in, *phase, "fsdp", **options)[1] is None
     outcomes = cluster.run("ab", train, "fsdp", **options | {"total": 30})
     assert first_step(outcomes) > 0
@@ -246,7 +246,7 @@ def test_slow_or_full_storage_stops_no_step_and_fails_only_at_the_end(cluster, t
             if step == 30:
                 released.set()
 
-        storage._ChunkPlanner.resolve_data = resolve_data
+        chunk_planner.ChunkPlanner.resolve_data = resolve_data
         with pytest.raises(raylaunch.CheckpointError, match="No space"):
             train("ddp", 40, during=during, path=tmp_path / "run", save_interval_seconds=0)
         return len(steps)
@@ -287,9 +287,9 @@ def saves_with_durations(path, durations, interval=100):
     clock = types.SimpleNamespace(
         monotonic=lambda: 1e6 * rank + elapsed * (1 + rank / 100), time=lambda: 1e9 - rank * elapsed
     )
-    saver.time = schedule.time = clock
-    saver.snapshot_interval = lambda *_, **__: 10.0
-    saver.pause_after_mirror = lambda _: 0.0  # A mirror takes no time on these clocks.
+    restorer.time = snapshotter.time = checkpointer.time = schedule.time = clock
+    snapshotter.snapshot_interval = lambda *_, **__: 10.0
+    snapshotter.pause_after_mirror = lambda _: 0.0  # A mirror takes no time on these clocks.
     snapshots = []
     seal = memory.SnapshotStore.seal
     memory.SnapshotStore.seal = lambda self, step: (snapshots.append(step), seal(self, step))
@@ -297,9 +297,10 @@ def saves_with_durations(path, durations, interval=100):
     with raylaunch.State({"count": torch.zeros(1)}, path=path, save_interval_seconds=interval, keep=100) as state:
         for step in state.steps(len(durations)):
             elapsed += durations[step]
-            state._loop._saver._wait_for_vote()
-            if state._loop._saver._pending_checkpoint is not None:  # Writing takes no time on these clocks.
-                state._loop._saver._pending_checkpoint.result()
+            state._loop._saver._snapshotter.wait()
+            checkpoint = state._loop._saver.checkpointer.writer.future
+            if checkpoint is not None:  # Writing takes no time on these clocks.
+                checkpoint.result()
     return snapshots, steps_in(path)
 
 
@@ -326,7 +327,7 @@ def timed(overhead: float, snapshots: int):
 
     Returns the steps of the snapshots, the seconds in and between all steps, and what State has measured.
     """
-    saver.generation_age = lambda: 0.0  # In a new generation, only `overhead` limits the snapshots.
+    snapshotter.generation_age = lambda: 0.0  # In a new generation, only `overhead` limits the snapshots.
     state = raylaunch.State({}, per_rank={"weight": torch.zeros(4_000_000)}, overhead=overhead)
     taken, seal = [], memory.SnapshotStore.seal
     memory.SnapshotStore.seal = lambda self, step: (taken.append(step), seal(self, step))
@@ -454,7 +455,7 @@ def test_a_concurrent_run_at_the_same_path_is_reported_and_neither_loaded_nor_de
             capture = StateContents(
                 {"count": torch.tensor([-1.0])}, per_rank={}, skip_frozen=(), peers=PeerGroup(), messages=messages
             ).capture(step, None)
-            other.write(capture, capture.replicated)
+            other.write(capture, capture.replicated, kind="regular", completes=False)
 
     def counts(total, others=()):
         count = torch.zeros(1)

@@ -29,7 +29,7 @@ from torch.distributed.fsdp import fully_shard
 import raylaunch
 from raylaunch._internal.failures.classification import ending_of
 from raylaunch._internal.failures.errors import CheckpointError, StateError
-from raylaunch.state._saving.checkpoints import checksums, root, storage
+from raylaunch.state._saving.checkpoints import checksums, path_checks, root
 from tests.helpers.scenario import is_fatal
 from tests.unit.state.counters import finish, new_state, resumed_step, save_at, train
 
@@ -278,7 +278,7 @@ def test_ranks_that_see_different_folders_are_an_error(cluster, tmp_path, writab
         def refuse(*_):
             raise OSError(errno.EROFS, "Read-only file system")
 
-        storage.VISIBLE_SECONDS = 0.1
+        path_checks.VISIBLE_SECONDS = 0.1
         if not writable:
             root.StorageRoot.write = refuse
         with pytest.raises(StateError) as raised:

@@ -13,7 +13,7 @@ from fsspec.implementations.local import LocalFileSystem
 from raylaunch import CheckpointError, PlannedExit, State, get_context
 from raylaunch._internal.core.protocol.commands import Notify
 from raylaunch._internal.core.protocol.control_page import write_notice
-from raylaunch.state._saving import saver
+from raylaunch.state._saving import checkpointer
 from raylaunch.state._saving.checkpoints import root
 from tests.helpers.forked_ranks import become_a_rank
 from tests.unit.state.counters import finish, new_state, resumed_step, train
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch):
     monkeypatch.setattr(root, "RETRY_SECONDS", (0, 0, 0))
-    monkeypatch.setattr(saver, "REPEAT_SECONDS", 0)
+    monkeypatch.setattr(checkpointer, "REPEAT_SECONDS", 0)
 
 
 def failing(number):
@@ -125,7 +125,7 @@ def test_a_checkpoint_that_should_stay_outlasts_an_outage(tmp_path, monkeypatch)
 def test_a_notice_waits_for_an_outage_only_if_the_ranks_exit(cluster, tmp_path, leaves, steps):
     def run():
         become_a_rank()
-        saver.REPEAT_SECONDS = 0
+        checkpointer.REPEAT_SECONDS = 0
         fail_commits(pytest.MonkeyPatch(), [errno.EIO])
         with contextlib.suppress(PlannedExit), new_state(tmp_path / "run") as state:
             for step in state.steps(9):

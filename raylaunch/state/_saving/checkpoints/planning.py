@@ -75,7 +75,11 @@ class Receipt(NamedTuple):
 
     @classmethod
     def of(
-        cls, written: dict[MetadataIndex, Any], assignment: Assignment, checksums: dict[str, FileChecksums]
+        cls,
+        written: dict[MetadataIndex, Any],
+        assignment: Assignment,
+        checksums: dict[str, FileChecksums],
+        paths: dict[str, KeyPath],
     ) -> Receipt:
         locations = dict(written)
         value_keys = []
@@ -86,7 +90,7 @@ class Receipt(NamedTuple):
                 for alias in assignment[index.fqn]:
                     locations[MetadataIndex(alias, index.offset)] = location
         return cls(
-            locations=zlib.compress(pickle.dumps(locations)), value_keys=value_keys, checksums=checksums, paths={}
+            locations=zlib.compress(pickle.dumps(locations)), value_keys=value_keys, checksums=checksums, paths=paths
         )
 
 

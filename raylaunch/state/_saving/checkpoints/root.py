@@ -113,6 +113,7 @@ class StorageRoot:
         """Call a method of the file system. For S3, whose libraries' retries are off, retry it during an outage.
 
         An outage has one deadline. After it, each request gets a single attempt until the store answers again.
+        Other stores keep the retries of their own libraries, and so does S3 behind a chained URL.
         """
         call = functools.partial(method, *args, **kwargs)
         was_down, self._is_down = self._is_down, False

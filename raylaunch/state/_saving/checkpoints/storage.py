@@ -1,94 +1,67 @@
 """Writes and loads checkpoints in the standard format of `torch.distributed.checkpoint` (DCP).
 
-The checkpoints are stored in a shared directory or at an fsspec URL. `saver.py` loads them when a State is created,
-and writes them from a background thread. Writing has four phases, so that a failure at any point leaves the previous
-checkpoint intact:
+The checkpoints are stored in a shared directory or at an fsspec URL. `restorer.py` loads them when a State is created,
+and `checkpointer.py` writes them from a background thread. Writing has four phases, so that a failure at any point
+leaves the previous checkpoint intact:
 
 1. Rank 0 creates a new directory.
 2. All ranks write and sync their files, and compute checksums as they write. Rank 0 adds the metadata.
 3. Rank 0 checks that its generation is still current, and commits the directory by writing a marker with the checksums.
 4. Rank 0 deletes older checkpoints. `directories.py` explains which checkpoints it may delete.
-
-To detect a path that isn't shared between the nodes, rank 0 first writes a *probe* file, which all ranks must see.
-Each rank also tries the operations that a checkpoint needs, so that an unsuitable storage fails before the first step.
 """
 
 from __future__ import annotations
 
-import contextlib
-import fnmatch
 import functools
-import io
 import os
-import posixpath
-import secrets
 import weakref
 import zlib
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
-import cloudpickle
 import torch
 import torch.distributed.checkpoint as dcp
-from torch.distributed.checkpoint.metadata import MetadataIndex
 
-from raylaunch._client import Client, wait_until
+from raylaunch._client import Client
 from raylaunch._internal.failures.errors import CheckpointError, StateError
 from raylaunch.state._entries.capture import rank_key
 from raylaunch.state._entries.captured import CapturedState
 from raylaunch.state._entries.tensors import Chunk
-from raylaunch.state._format import FORMAT_VERSION, Leaf
+from raylaunch.state._format import FORMAT_VERSION
 from raylaunch.state._run.messages import Messages
 from raylaunch.state._run.peers import PeerGroup
-from raylaunch.state._run.urls import describe_error, without_password
 from raylaunch.state._saving.candidates import CheckpointId
+from raylaunch.state._saving.checkpoints import path_checks
 from raylaunch.state._saving.checkpoints.checksums import ChecksumError, CommitMarker, UnreadableError
-from raylaunch.state._saving.checkpoints.directories import (
-    COMMIT_MARKER,
-    OWNER_MARKER,
-    SET_ASIDE_MARKER,
-    DirectoryManager,
-)
+from raylaunch.state._saving.checkpoints.chunk_planner import ChunkPlanner
+from raylaunch.state._saving.checkpoints.directories import COMMIT_MARKER, SET_ASIDE_MARKER, DirectoryManager
 from raylaunch.state._saving.checkpoints.files import METADATA, CheckpointFiles
 from raylaunch.state._saving.checkpoints.ownership import Sequel
-from raylaunch.state._saving.checkpoints.planning import Assignment, Offer, Receipt, Region, pickle_metadata, plan
+from raylaunch.state._saving.checkpoints.planning import Assignment, Offer, Receipt, pickle_metadata, plan
 from raylaunch.state._saving.checkpoints.reader import CheckpointReader
 from raylaunch.state._saving.checkpoints.room import require_room_for_program
-from raylaunch.state._saving.checkpoints.root import StorageRoot, is_full, is_outage, retry
+from raylaunch.state._saving.checkpoints.root import retry
+from raylaunch.state._saving.checkpoints.shared_path import SharedPath
 from raylaunch.state._saving.retention import Checkpoint, Kind
 
 T = TypeVar("T")
 
-#: How long a file that rank 0 has written may take to appear on other nodes, in seconds.
-VISIBLE_SECONDS = 10.0
 #: How often a listing is repeated after an error that isn't an outage, as when a directory vanishes meanwhile.
 LISTING_RETRIES = 3
-#: The temporary directories in which Ray 2.60 runs a program, by a pattern of their paths.
-_TEMPORARY_DIRECTORIES = {
-    "*/runtime_resources/working_dir_files/*": "Ray's temporary copy of the working_dir",
-    "*/session_????-??-??_??-??-??_*/artifacts/*": "the temporary working directory of a TorchTrainer",
-    "*/session_*/artifacts/*/working_dirs/*": "the temporary directory of a Tune trial",
-}
 #: The names under which this process has opened paths (see `ownership.py`).
 _own_runs: set[str] = set()
-
-
-class _Failure(NamedTuple):
-    """The nature of an error. The error itself isn't kept, because its traceback holds the checkpoint's tensors."""
-
-    is_outage: bool
-    is_full: bool
 
 
 class CheckpointStore:
     """Writes and loads the checkpoints under one path. Unless noted otherwise, all ranks must call each method.
 
-    An error from a storage library may contain the URL's password. This class therefore converts such errors to
-    redacted text, and raises its own error outside the `except` block, so that the original error isn't chained to it.
+    `follows_failure` says that the run has been restarted after a failure, and `is_first_generation` that no earlier
+    generation has existed. Both are true after a restart by torchrun, which has no generations.
 
     Attributes:
         path: The path without any password, for use in messages.
+        url: See `SharedPath.url`.
         peers: The process group for checkpoints. During training, only the thread that writes checkpoints uses it.
         is_optional: Whether an integration writes the checkpoints on its own. The training then doesn't depend on them.
         is_leaving: Whether this run trains no further, so that a later run on the path may be its successor.
@@ -107,8 +80,8 @@ class CheckpointStore:
         messages: Messages,
         *,
         node_directory: Path | None = None,
-        is_restart: bool = False,
-        is_new_run: bool = True,
+        follows_failure: bool = False,
+        is_first_generation: bool = True,
         is_optional: bool = False,
         peers: PeerGroup | None = None,
     ) -> None:
@@ -117,12 +90,7 @@ class CheckpointStore:
         self.peers = peers or PeerGroup()
         self._is_current = is_current
         self._messages = messages
-        self._describe_error = functools.partial(describe_error, url=path)
         self._run_tag = f"_{_tag(self.peers.gather(_unique_run_id(run_id))[0])}"
-        #: Whether all ranks have seen a file that rank 0 has written.
-        self._is_path_verified = False
-        #: This rank's first error since the last checkpoint began, or None.
-        self._failure: _Failure | None = None
         #: The checkpoint that was written or opened last, or else the newest listed one. A full disk never costs it.
         self._latest: CheckpointId | None = None
         #: This rank's offer when the current plan was made, and the assignment that this rank has received.
@@ -133,33 +101,25 @@ class CheckpointStore:
         #: The readers that are in use, by checkpoint name. Their metadata is too large to keep during training.
         self._readers: weakref.WeakValueDictionary[str, CheckpointReader] = weakref.WeakValueDictionary()
 
-        self._files = _open_files(path)
-        self.path = self._files.root if self._files.is_local else without_password(path).rstrip("/")
-
-        self._is_restart = is_restart
-        self._is_new_run = is_new_run
-        #: A file on this node that tells later generations that the path has had a checkpoint.
-        self._witness: Path | None = None
-        if node_directory is not None:
-            self._witness = Path(node_directory, f"checkpoints_{_tag(self.path)}")
+        self._shared = SharedPath(path, self.peers, is_first_generation=is_first_generation)
+        self.path = self._shared.name
+        self.url = self._shared.url
+        self._follows_failure = follows_failure
+        self._witness = path_checks.Witness(node_directory, path_tag=_tag(self.path))
 
         # Jobs may share a run id, so a generation whose predecessors never came this far is no restart for the path.
-        has_opened_path = self.path in Client().earlier_paths or (self._witness is not None and self._witness.exists())
+        has_opened_path = self.path in Client().earlier_paths or self._witness.exists()
         self._directories = DirectoryManager(
-            self._files,
+            self._shared.files,
             keep=keep,
             run_tag=self._run_tag,
-            path_tag=_tag(os.path.realpath(self.path) if self._files.is_local else self.path),
-            is_restart=is_restart if is_new_run else has_opened_path,
+            path_tag=_tag(os.path.realpath(self.path) if self._shared.files.is_local else self.path),
+            is_restart=follows_failure if is_first_generation else has_opened_path,
             own_runs=_own_runs,
             messages=messages,
             url=self.url,
-            describe=self._describe_error,
+            describe=self._shared.describe_error,
         )
-
-    def url(self, name: str) -> str:
-        """Return a checkpoint's location without any password. A rank may call this method on its own."""
-        return f"{self.path}/{name}"
 
     def describe(self, checkpoint: CheckpointId) -> Checkpoint:
         """Return the public description of a listed checkpoint. Only rank 0 may call this method."""
@@ -168,7 +128,7 @@ class CheckpointStore:
     def permanent_steps(self, checkpoints: list[CheckpointId]) -> list[int]:
         """Return the step of each permanent checkpoint among the listed checkpoints."""
         kind = self._directories.kind
-        return self._on_rank_0(
+        return self._shared.on_rank_0(
             lambda: [checkpoint.step for checkpoint in checkpoints if kind(checkpoint) == "permanent"]
         )
 
@@ -180,7 +140,7 @@ class CheckpointStore:
     def followers(self) -> set[str]:
         """Return the arguments of `add_follower` for the newest step."""
         self.list_checkpoints()
-        return self._on_rank_0(self._directories.followers)
+        return self._shared.on_rank_0(self._directories.followers)
 
     def is_from_this_run(self, checkpoint: CheckpointId) -> bool:
         """Return whether a checkpoint was written under this run's id. A rank may call this method on its own."""
@@ -197,86 +157,33 @@ class CheckpointStore:
             StateError: The path is a checkpoint itself, or is in Ray's temporary files, or the ranks of a new run see
                 different directories.
         """
-        self._reject_temporary_path()
+        path_checks.reject_temporary_path(self._shared)
         checkpoints = self.list_checkpoints()
-        if not checkpoints and self._is_restart:
-            self._reject_vanished_checkpoints()
-        self._update_witness(has_checkpoint=bool(checkpoints))
+        if not checkpoints and self._follows_failure:
+            path_checks.reject_vanished_checkpoints(self._shared, self._witness)
+        self._witness.update(has_checkpoint=bool(checkpoints))
         self._latest = max(checkpoints, default=None)
 
         is_required = bool(checkpoints) or not self.is_optional
         try:
             # In a later generation, the path has probably worked before, and a new node may still be mounting it.
-            self._check_path(checkpoints, is_fatal=is_required and self._is_new_run)
+            is_fatal = is_required and self._shared.is_first_generation
+            path_checks.check_path(self._shared, checkpoints, self._messages, is_fatal=is_fatal)
         except CheckpointError as error:
             if is_required:
                 raise
             self._messages.warn(f"{error}. Training continues, but all checkpoints will fail until this is fixed")
         return checkpoints
 
-    def _reject_temporary_path(self) -> None:
-        problem = None
-        for pattern, description in _TEMPORARY_DIRECTORIES.items():
-            if self._files.is_local and fnmatch.fnmatch(os.path.realpath(self.path), pattern):
-                problem = (
-                    f"the checkpoints would be written to {self.path}, which is in {description}. Ray may delete that"
-                    " directory, and the next job would begin at step 0. As path, or as Trainer's output_dir, pass a"
-                    " URL or an absolute path outside that directory, on storage that all nodes share"
-                )
-        self.peers.raise_on_all_ranks(StateError, problem)
-
-    def _check_path(self, checkpoints: list[CheckpointId], *, is_fatal: bool) -> None:
-        try:
-            probe = self._on_rank_0(self._create_probe)
-        except CheckpointError as error:
-            if not checkpoints:
-                raise
-            self._require_visible(f"{checkpoints[-1].name}/{COMMIT_MARKER}", is_fatal=is_fatal)
-            self._warn_about_writing(error)
-            return
-        self._check_probe(probe, is_fatal=is_fatal)
-
-        problem = None
-        try:
-            if self.peers.rank != 0:  # A node may have other credentials, or a read-only mount.
-                self._remove_probe(self._create_probe())
-        except Exception as error:  # The exception types depend on the file system.
-            problem = self._error_message(error)
-        try:
-            self.peers.raise_on_all_ranks(CheckpointError, problem)
-        except CheckpointError as error:
-            if not checkpoints:
-                raise
-            self._warn_about_writing(error)
-
-    def _warn_about_writing(self, error: CheckpointError) -> None:
-        self._messages.warn(f"{error}. Checkpoints can be loaded, but new ones will fail until this is fixed")
-
     def list_checkpoints(self) -> list[CheckpointId]:
         """Return the committed checkpoints. Unlike `checkpoints`, this method writes nothing."""
-        checkpoints = self._on_rank_0(lambda: retry(self._directories.checkpoints, max_retries=LISTING_RETRIES))
-        if not checkpoints and self._on_rank_0(lambda: self._files.exists(COMMIT_MARKER)):
+        checkpoints = self._shared.on_rank_0(lambda: retry(self._directories.checkpoints, max_retries=LISTING_RETRIES))
+        if not checkpoints and self._shared.on_rank_0(lambda: self._shared.files.exists(COMMIT_MARKER)):
             raise StateError(
                 f"path={self.path!r} is a checkpoint, but must be a directory that contains checkpoints. To continue"
                 " from this checkpoint, copy or link it into an empty directory, and pass that directory"
             )
         return checkpoints
-
-    def _reject_vanished_checkpoints(self) -> None:
-        """Raise `CheckpointError` if the empty path has had a checkpoint. An unmounted file system looks empty."""
-        if self.peers.is_true_on_any_rank(self._witness is not None and self._witness.exists()):
-            raise CheckpointError(
-                f"the checkpoints that this run had in {self.path} have vanished. Check that the file system is mounted"
-            )
-
-    def _update_witness(self, *, has_checkpoint: bool) -> None:
-        if self._witness is None:
-            return
-        with contextlib.suppress(OSError):  # The node's disk may be full.
-            if has_checkpoint:
-                self._witness.touch()
-            else:
-                self._witness.unlink(missing_ok=True)
 
     def open_checkpoint(
         self, checkpoint: CheckpointId, *, saved_rank: int | None = None
@@ -309,11 +216,10 @@ class CheckpointStore:
         if saved_rank is None:
             is_same_size = read_value("raylaunch.world_size") == self.peers.size
             saved_rank = self.peers.rank if is_same_size else 0
-        structure = read_value(rank_key(saved_rank, "structure"))
-        return structure, fill
+        return read_value(rank_key(saved_rank, "structure")), fill
 
     def _open_reader(self, name: str) -> CheckpointReader:
-        read_marker = functools.partial(self._files.read, f"{name}/{COMMIT_MARKER}")
+        read_marker = functools.partial(self._shared.files.read, f"{name}/{COMMIT_MARKER}")
         marker = self._read(name, lambda: CommitMarker.decode(retry(read_marker)))
         if marker.has_other_format:
             is_newer = marker.format_version > FORMAT_VERSION
@@ -322,7 +228,7 @@ class CheckpointStore:
                 f"{self.url(name)} has the checkpoint format {marker.format_version}, but this release reads only"
                 f" format {FORMAT_VERSION}. {advice}, or choose another path"
             )
-        return self._read(name, lambda: CheckpointReader(name, CheckpointFiles(self._files, marker.files)))
+        return self._read(name, lambda: CheckpointReader(name, CheckpointFiles(self._shared.files, marker.files)))
 
     def _read(self, name: str, read: Callable[[], T]) -> T:
         """Call a function that reads from the checkpoint `name`, and return its result.
@@ -339,26 +245,25 @@ class CheckpointStore:
         if isinstance(cause, ChecksumError):
             raise UnreadableError(f"{cause} (on rank {self.peers.rank})")
         raise CheckpointError(
-            f"rank {self.peers.rank} can't read {self.url(name)}: {self._describe_error(cause)}. The checkpoint may be"
-            " intact, so State doesn't skip it. If the storage works and the error remains, move the checkpoint away"
+            f"rank {self.peers.rank} can't read {self.url(name)}: {self._shared.describe_error(cause)}. The checkpoint"
+            " may be intact, so State doesn't skip it. If the storage works and the error remains, move the checkpoint"
+            " away"
         )
 
     # -- writing -----------------------------------------------------------------------------------------------------
 
     def claim(self) -> None:
         """Tell other runs that this run has opened the path. A rank may call this method on its own."""
-        if self.peers.rank == 0 and self._is_path_verified:
+        if self.peers.rank == 0 and self._shared.is_verified:
             self._directories.claim()
 
     def release(self) -> None:
         """Tell other runs that this run has left the path. A rank may call this method on its own."""
-        is_reachable = self._failure is None or not self._failure.is_outage
-        if self.peers.rank == 0 and self._is_path_verified and is_reachable:
+        is_reachable = self._shared.failure is None or not self._shared.failure.is_outage
+        if self.peers.rank == 0 and self._shared.is_verified and is_reachable:
             self._directories.release()
 
-    def write(
-        self, capture: CapturedState, chunks: list[Chunk], kind: Kind = "regular", completes: bool = False
-    ) -> None:
+    def write(self, capture: CapturedState, chunks: list[Chunk], kind: Kind, completes: bool) -> None:
         """Write and commit a checkpoint, to which this rank contributes `chunks`. All ranks raise the same errors.
 
         `completes` says that this checkpoint completes the training.
@@ -375,12 +280,12 @@ class CheckpointStore:
                 if not self._make_room():
                     raise
 
-        self._update_witness(has_checkpoint=True)
+        self._witness.update(has_checkpoint=True)
         latest = self._latest = CheckpointId(step=capture.step, name=name)
         sequel: Sequel = "completes" if completes else "trains"
         if Client().is_stopping() or (self.is_leaving and not completes):  # A stop may have begun during the write.
             sequel = "leaves"
-        if not self._on_rank_0(lambda: self._directories.prune(latest, sequel)):
+        if not self._shared.on_rank_0(lambda: self._directories.prune(latest, sequel)):
             raise StateError(
                 f"an earlier run is still writing to {self.path}, or has completed its training there since this run"
                 " began. Only that run's checkpoints count, so give each run its own path. To continue this run's"
@@ -390,70 +295,54 @@ class CheckpointStore:
 
     def _write_directory(self, capture: CapturedState, chunks: list[Chunk], kind: Kind) -> str:
         """Make one attempt to write and commit a checkpoint, and return its name."""
-        name_to_discard = None
-        self._failure = None
+        name = ""
+        self._shared.failure = None
         try:
-            if not self._is_path_verified:
-                self._check_probe(self._on_rank_0(self._create_probe), is_fatal=False)
-            name = self._on_rank_0(lambda: self._directories.new_name(capture.step))
-            name_to_discard = name
-            self._on_rank_0(lambda: self._directories.create(name, kind))
+            path_checks.require_shared(self._shared)
+            name = self._shared.on_rank_0(lambda: self._directories.new_name(capture.step))
+            self._shared.on_rank_0(lambda: self._directories.create(name, kind))
             receipts = self._write_files(name, capture, chunks)
-            self._on_rank_0(lambda: self._finish(name, capture.step, receipts))
+            self._shared.on_rank_0(lambda: self._finish(name, capture.step, receipts))
         except CheckpointError:
-            self._on_rank_0(lambda: self._clean_up(name_to_discard))
+            self._shared.on_rank_0(lambda: self._clean_up(name))
             raise
         return name
 
     def _make_room(self) -> bool:
         """If the last attempt has met a full disk, delete a superseded checkpoint. Return whether that has worked."""
         latest = self._latest
-        is_disk_full = self.peers.is_true_on_any_rank(self._failure is not None and self._failure.is_full)
+        is_disk_full = self.peers.is_true_on_any_rank(self._shared.failure is not None and self._shared.failure.is_full)
         if not is_disk_full or latest is None:
             return False
-        return self._on_rank_0(lambda: self._is_current() and self._directories.make_room(latest))
+        return self._shared.on_rank_0(lambda: self._is_current() and self._directories.make_room(latest))
 
     def has_failed_in_outage(self) -> bool:
         """Return whether the last checkpoint has failed for a reason that may pass by itself, unlike a full disk."""
         # A program doesn't wait for an optional checkpoint in a path that has never worked.
-        is_worth_waiting = self._is_path_verified or not self.is_optional
-        has_outage = self._failure is not None and self._failure.is_outage
+        is_worth_waiting = self._shared.is_verified or not self.is_optional
+        has_outage = self._shared.failure is not None and self._shared.failure.is_outage
         return self.peers.is_true_on_any_rank(has_outage and is_worth_waiting)
 
     def discard_all(self) -> None:
         """Delete State's checkpoints, because the program abandons their training."""
-        self._on_rank_0(self._directories.discard_all)
-        self._update_witness(has_checkpoint=False)
+        self._shared.on_rank_0(self._directories.discard_all)
+        self._witness.update(has_checkpoint=False)
 
     def _write_files(self, name: str, capture: CapturedState, chunks: list[Chunk]) -> list[Receipt]:
         """Write and sync the files of all ranks, and return their receipts on rank 0."""
-        values: dict[str, Any] = {rank_key(self.peers.rank, "structure"): capture.structure}
-        aliases = {}
-        paths = {}
-        for key, path, value in capture.flat_entries(self.peers.rank):
-            paths[key] = path
-            if not isinstance(value, Leaf):
-                values[key] = value
-            elif value.key != key:
-                aliases[key] = value.key
-        if self.peers.rank == 0:
-            values["raylaunch.step"] = capture.step
-            values["raylaunch.world_size"] = self.peers.size
+        planner = ChunkPlanner(capture, chunks, rank=self.peers.rank, world_size=self.peers.size)
+        self._update_plan(planner.offer())
 
-        planner = _ChunkPlanner(chunks, values)
-        self._update_plan(planner.offer(aliases))
-
-        files = CheckpointFiles(self._files)
+        files = CheckpointFiles(self._shared.files)
         problem = None
         try:
             items = planner.items(self._assignment)
             results = files.write_items(name, items, resolve=planner.resolve_data, rank=self.peers.rank)
         except Exception as error:  # The exception types depend on the file system.
-            self._record_failure(error)
-            problem = f"rank {self.peers.rank} can't write to {self.url(name)}: {self._describe_error(error)}"
+            self._shared.record_failure(error)
+            problem = f"rank {self.peers.rank} can't write to {self.url(name)}: {self._shared.describe_error(error)}"
         self.peers.raise_on_all_ranks(CheckpointError, problem)
-        receipt = Receipt.of(results, self._assignment, files.checksums)
-        return self.peers.gather_on_rank_0(receipt._replace(paths=paths))
+        return self.peers.gather_on_rank_0(Receipt.of(results, self._assignment, files.checksums, planner.paths))
 
     def _update_plan(self, offer: Offer) -> None:
         """Make a new plan if the offer of any rank has changed. After an error, all ranks keep the previous plan."""
@@ -466,109 +355,30 @@ class CheckpointStore:
             nonlocal assignments
             assignments, self._planned_tensors = plan(offers)
 
-        self._on_rank_0(make_plan)
+        self._shared.on_rank_0(make_plan)
         self._assignment = self.peers.scatter(assignments)
         self._offer = offer
 
     def _finish(self, name: str, step: int, receipts: list[Receipt]) -> None:
         """Write the metadata, and then the commit marker. Only rank 0 calls this method."""
-        files = CheckpointFiles(self._files)
+        files = CheckpointFiles(self._shared.files)
         with files.create(f"{name}/{METADATA}") as stream:
             stream.write(pickle_metadata(self._planned_tensors, receipts))
         for receipt in receipts:
             files.checksums.update(receipt.checksums)
         if self.is_optional:
             require_room_for_program(self.url(name))
-        self._commit(name, CommitMarker(step=step, files=files.checksums))
-
-    def _commit(self, name: str, marker: CommitMarker) -> None:
         if not self._is_current():
             raise CheckpointError("this generation has been replaced")
-        self._directories.commit(name, marker)
+        self._directories.commit(name, CommitMarker(step=step, files=files.checksums))
 
-    def _clean_up(self, failed_name: str | None) -> None:
+    def _clean_up(self, failed_name: str) -> None:
         """Delete the directory of a failed checkpoint, and any unfinished directories of earlier attempts."""
-        if failed_name is not None:
+        if failed_name:
             self._directories.discard(failed_name)
         # A replaced generation must not delete other unfinished directories, because its successor may be writing one.
         if self._is_current():
             self._directories.discard_unfinished()
-
-    # -- checking the path -------------------------------------------------------------------------------------------
-
-    def _create_probe(self) -> str:
-        """Try the operations of a checkpoint, and return the path of a file that the other ranks can look for."""
-        name = f"{OWNER_MARKER}-{secrets.token_hex(4)}"
-        # An object store has no directories to create, and some stores go on listing a prefix that has become empty.
-        probe = f"{name}/probe" if self._files.is_local else name
-        try:
-            self._files.try_operations(*posixpath.split(probe))
-        except OSError:
-            self._remove_probe(probe)  # On a full disk, the failed write may leave an empty file.
-            raise
-        return probe
-
-    def _check_probe(self, probe: str, *, is_fatal: bool) -> None:
-        try:
-            self._require_visible(probe, is_fatal=is_fatal)
-        finally:
-            if self.peers.rank == 0:
-                self._remove_probe(probe)
-        self._is_path_verified = True
-
-    def _remove_probe(self, probe: str) -> None:
-        with contextlib.suppress(Exception):  # A path that doesn't permit deletion is still usable.
-            self._files.remove_file(probe)
-            if self._files.is_local:
-                self._files.remove_directory(posixpath.dirname(probe))
-
-    def _require_visible(self, file: str, *, is_fatal: bool) -> None:
-        """Raise an error on all ranks unless all ranks see a file that rank 0 sees.
-
-        If `is_fatal` is True, a missing file causes a `StateError`. Any other problem causes a `CheckpointError`.
-        """
-        storage_problem = None
-        path_problem = None
-        try:
-            self._files.refresh(file)
-            if not wait_until(lambda: self._files.exists(file), VISIBLE_SECONDS):
-                path_problem = (
-                    f"rank {self.peers.rank} doesn't see rank 0's files in {self.path}: give all ranks the same"
-                    " absolute path on shared storage, or a URL such as s3://bucket/run"
-                )
-        except Exception as error:  # The exception types depend on the file system.
-            storage_problem = self._error_message(error)
-
-        self.peers.raise_on_all_ranks(CheckpointError, storage_problem)
-        self.peers.raise_on_all_ranks(StateError if is_fatal else CheckpointError, path_problem)
-
-    def _on_rank_0(self, call: Callable[[], T]) -> T:
-        """Call a function on rank 0. Return its result on all ranks, or raise `CheckpointError` on all ranks."""
-        result: Any = None
-        problem = None
-        if self.peers.rank == 0:
-            try:
-                result = call()
-            except Exception as error:  # The exception types depend on the file system.
-                problem = self._error_message(error)
-
-        result, problem = self.peers.gather((result, problem))[0]
-        if problem:
-            raise CheckpointError(problem)
-        return result  # type: ignore[no-any-return]
-
-    def _record_failure(self, error: Exception) -> None:
-        self._failure = self._failure or _Failure(is_outage=is_outage(error), is_full=is_full(error))
-
-    def _error_message(self, error: Exception) -> str:
-        """Return the message for a storage error, with setup advice if a remote path hasn't worked yet."""
-        self._record_failure(error)
-        problem = f"rank {self.peers.rank} can't use {self.path}: {self._describe_error(error)}"
-        if isinstance(error, NotADirectoryError):
-            return f"{problem}. The path must be a directory for State's own checkpoints, and not a file"
-        advice = "The bucket must exist, and each rank needs credentials: from its node, or in the driver's variables"
-        has_worked = self._is_path_verified or (is_outage(error) and not self._is_new_run)
-        return problem if self._files.is_local or has_worked else f"{problem}. {advice}"
 
 
 def open_for_reading(path: str) -> CheckpointStore:
@@ -586,42 +396,3 @@ def _unique_run_id(run_id: str) -> str:
     """Tell the jobs with torchrun's default id apart by the directory that torchrun 2.13 creates for each job."""
     directory, _, _ = os.environ.get("TORCHELASTIC_ERROR_FILE", "").rpartition("/attempt_")
     return directory if run_id == "none" and directory else run_id
-
-
-def _open_files(path: str) -> StorageRoot:
-    failure: StateError | CheckpointError
-    try:
-        return StorageRoot(path)
-    except (ImportError, ValueError, TypeError) as error:  # fsspec names the package that a URL needs.
-        failure = StateError(f"path={without_password(path)!r}: {describe_error(error, path)}")
-    except Exception as error:  # Some file systems connect to their server at once.
-        failure = CheckpointError(f"{without_password(path)} can't be reached: {describe_error(error, path)}")
-    raise failure
-
-
-class _ChunkPlanner:
-    """Lists the values and the chunks that one rank can write, and supplies their data."""
-
-    def __init__(self, chunks: list[Chunk], values: dict[str, Any]) -> None:
-        # Drop empty shards, whose offsets may collide with those of other shards. Keep a tensor that is empty as a
-        # whole, because its key must appear in the checkpoint.
-        chunks = [chunk for chunk in chunks if chunk.tensor.numel() or 0 in chunk.leaf.shape]
-        self._chunks = {chunk.leaf.key: chunk for chunk in chunks}
-        self._values = values
-
-    def offer(self, aliases: dict[str, str]) -> Offer:
-        keys_by_region: dict[Region, list[str]] = {}
-        for key, chunk in self._chunks.items():
-            keys_by_region.setdefault(Region.of(chunk), []).append(key)
-        return Offer(keys_by_region=keys_by_region, aliases=aliases)
-
-    def items(self, assignment: Assignment) -> list[MetadataIndex]:
-        tensors = [MetadataIndex(key, chunk.offsets) for key, chunk in self._chunks.items() if key in assignment]
-        return [MetadataIndex(key) for key in self._values] + tensors
-
-    def resolve_data(self, item: MetadataIndex) -> torch.Tensor | bytes:
-        if item.offset is not None:
-            return self._chunks[item.fqn].tensor.cpu()
-        data = io.BytesIO()
-        torch.save(self._values[item.fqn], data, pickle_module=cloudpickle)
-        return data.getvalue()

@@ -1,6 +1,6 @@
 """Writes snapshots to the memory of the nodes, and loads them in a later generation.
 
-Each rank has a `SnapshotStore`, which `saver.py` drives. A snapshot has to survive three kinds of failure.
+Each rank has a `SnapshotStore`, which `snapshotter.py` drives. A snapshot has to survive three kinds of failure.
 
 *A rank dies.* A snapshot consists of *parts*, and each part is a memfd: an anonymous file in memory (see `parts.py`).
 The rank asks its node agent to open each memfd too, so the memory outlives the rank. The ranks of the next generation

@@ -28,8 +28,8 @@ FIRST_STEPS = 5
 PAUSE_ADVICE = "To leave and continue in the next run, call only state.pause(), without a break or an exit"
 
 
-class Saving:
-    """Holds the program's requests to save, and carries them out. All ranks must save together."""
+class SavePoints:
+    """Chooses how each point of the loop saves, and holds the program's requests. All ranks must save together."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class Saving:
     def request(self, kind: Kind) -> None:
         """Make the next save write a checkpoint of this kind, even if this step has a checkpoint already."""
         self._status.position = replace(self._status.position, saves=self._status.position.saves + 1)
-        self._saver.request(kind)
+        self._saver.checkpointer.request(kind)
         if self._status.is_setting_up:  # The new checkpoint may displace the loaded one, and may have other values.
             self._contents.loaded_checksums = {}
 
@@ -105,13 +105,13 @@ class Saving:
             status.phase = LoopPhase.FAILED
             raise
 
-        if not self._saver.between_steps(step, status.planned_steps, save=self._save_between_steps):
+        if not self._saver.schedule.between_steps(step, status.planned_steps, save=self._save_between_steps):
             status.has_planned_exit = True
             raise PlannedExit
 
     def _save_deferred(self, step: int) -> None:
         self.has_deferred_save = False
-        if not self._saver.is_requested_on_all_ranks():
+        if self._saver.schedule.finish_poll().lacks_request:  # This waits until all ranks have reached the boundary.
             problem = "another rank hasn't done so"
             refuse_lone_call(self.describe_request(), rank=self._peers.rank, step=step, problem=problem)
         self.refuse_mistakes()
@@ -146,7 +146,7 @@ class Saving:
         if not refusals:
             return
         has_trained = self._status.position.step > self._status.resumed_step + FIRST_STEPS
-        if self._saver.has_storage and (has_trained or self._saver.has_loaded_unwritten_steps):
+        if self._saver.has_storage and (has_trained or self._saver.restorer.has_loaded_unwritten_steps):
             self.save_outside_loop(must_succeed=False)
         self._saver.wait_briefly()
         self._status.phase = LoopPhase.FAILED
@@ -167,7 +167,7 @@ class Saving:
         self._run_link.announce(StateAction.COMPLETED)
         self._cancel_unsaved_warning()
         self._replay.restore_end_of_stage()
-        self._saver.require_permanent_checkpoints()
+        self._saver.checkpointer.require_permanent_checkpoints()
 
     def save_and_exit(self) -> NoReturn:
         """Carry out a pause. The end of the run frees the snapshots, so the checkpoint must succeed."""
@@ -191,9 +191,9 @@ class Saving:
 
         If the run would survive the exception's return, a regular checkpoint at the first boundary is enough.
         """
-        is_due = self._saver.has_loaded_unwritten_steps and Client().follows_exception
+        is_due = self._saver.restorer.has_loaded_unwritten_steps and Client().follows_exception
         if is_due and not self._peers.is_true_on_any_rank(bool(self._contents.missing_names())):
-            self._saver.has_loaded_unwritten_steps = False
+            self._saver.restorer.has_loaded_unwritten_steps = False
             if Client().may_save_in_background and self._status.position.completed_total is None:
                 self._saver.needs_checkpoint = True
             else:
@@ -218,7 +218,7 @@ class Saving:
         self._saver.free_snapshots(self._status.position)
 
     def expect_continuation(self) -> None:
-        self._saver.final_kind = "requested"
+        self._saver.checkpointer.final_kind = "requested"
 
     # -- steps that stay unsaved -------------------------------------------------------------------------------------
 
