@@ -81,7 +81,7 @@ def find_top_level_seed(environ: Mapping[str, str]) -> str:
     """
     path = getattr(sys.modules.get("__main__"), "__file__", None) or ""
     statements = _parse(path).body if _is_first_start(environ) else []
-    repeated = [node for node in statements if "__name__" not in _names(getattr(node, "test", None))]
+    repeated = [node for node in statements if "__name__" not in ast.unparse(getattr(node, "test", ast.Pass()))]
     calls = [node for node in _descendants(ast.Module(repeated, [])) if isinstance(node, ast.Call)]
     return next((f"{path}:{call.lineno}" for call in calls if "seed" in ast.unparse(call.func).lower()), "")
 
@@ -177,7 +177,3 @@ def _descendants(parent: ast.AST) -> Iterator[ast.AST]:
         yield node
         if not isinstance(node, _SCOPES):
             yield from _descendants(node)
-
-
-def _names(expression: ast.AST | None) -> set[str]:
-    return {node.id for node in ast.walk(expression or ast.Pass()) if isinstance(node, ast.Name)}
