@@ -79,7 +79,8 @@ def spares_have_imported(folder) -> bool:
 
 def logged_lines(folder, rank: int) -> list[str]:
     """Read a rank's log files, because the console of torchrun 2.13 may insert a prefix in the middle of a line."""
-    logs = sorted(folder.glob(f"logs/*/*/{rank}/stdout.log"))
+    torchruns_logs = folder.glob(f"logs/*/attempt_*/{rank}/stdout.log")
+    logs = sorted([*torchruns_logs, *folder.glob(f"logs/*/latest/generation_*/{rank}/stdout.log")])
     return [line for log in logs for line in log.read_text().splitlines()]
 
 
