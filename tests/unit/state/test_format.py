@@ -66,8 +66,8 @@ def test_training_continues_from_a_checkpoint_of_the_current_format(tmp_path):
 def test_an_accumulating_loop_of_7336ade5_continues_after_its_upgrade_step(tmp_path):
     """This loop has written the checkpoint after step 4, with `global_batch_size=2, batches_per_step=2`."""
 
-    def train_epochs(path):
-        with raylaunch.State({"samples": []}, path=path) as state:
+    def train_epochs(path, **options):
+        with raylaunch.State({"samples": []}, path=path, **options) as state:
             first_step = state.step
             loader = state.loader(range(12), global_batch_size=4, micro_batch_size=2, seed=7)
             for _ in state.epochs(2):
@@ -79,7 +79,9 @@ def test_an_accumulating_loop_of_7336ade5_continues_after_its_upgrade_step(tmp_p
     _, expected_steps = train_epochs(tmp_path / "uninterrupted")
     assert len(expected_steps) == 6
     shutil.unpack_archive(STORED / "7336ade5" / "state.zip", tmp_path / "resumed")
-    assert train_epochs(tmp_path / "resumed") == (4, expected_steps)
+    with pytest.raises(raylaunch.StateError, match="global_batch_size"):
+        train_epochs(tmp_path / "resumed")
+    assert train_epochs(tmp_path / "resumed", hyperparameter_policy="program") == (4, expected_steps)
 
 
 def test_a_checkpoint_names_only_the_module_of_the_format(tmp_path):

@@ -18,6 +18,7 @@ from types import CodeType
 
 import ray
 
+from raylaunch._garbage import parse_source
 from raylaunch._internal.core.pickling import changed_objects
 from raylaunch._internal.core.pickling.pickled_call import PickledCall
 from raylaunch._internal.core.rank import current, seeds
@@ -167,7 +168,7 @@ def _object_to(problem: str, *, is_refused: bool) -> None:
 
 def _parse(path: str) -> ast.Module:
     try:
-        return ast.parse("".join(linecache.getlines(path)))
+        return parse_source("".join(linecache.getlines(path)))
     except SyntaxError:  # The file is being edited.
         return ast.parse("")
 

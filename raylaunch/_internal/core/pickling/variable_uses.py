@@ -20,6 +20,8 @@ from importlib.util import resolve_name
 from types import ModuleType
 from typing import Any
 
+from raylaunch._garbage import parse_source
+
 Scope = Mapping[str, Any]
 #: The values of `Use.action`. If a variable is passed to a function, the action is that function's name instead.
 READ = "<read>"
@@ -100,7 +102,7 @@ def _trees_by_line(source: str) -> dict[int, list[ast.AST]]:
     # The file may have been edited, and Python has already shown the warnings about its syntax.
     with contextlib.suppress(SyntaxError, ValueError, RecursionError), warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        trees[TOP_LEVEL] = [ast.parse(source)]
+        trees[TOP_LEVEL] = [parse_source(source)]
         for node in (node for node in ast.walk(trees[TOP_LEVEL][0]) if isinstance(node, _FUNCTIONS)):
             trees[min(part.lineno for part in [node, *getattr(node, "decorator_list", ())])].append(node)
     return trees

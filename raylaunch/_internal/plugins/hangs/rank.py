@@ -10,22 +10,21 @@ which another thread is running Python code.
 from __future__ import annotations
 
 import atexit
-import contextlib
 import faulthandler
 import functools
-import gc
 import os
 import re
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
 from traceback import walk_stack
 from types import FrameType
 from typing import NamedTuple, TypeVar
 
+from raylaunch._garbage import garbage_collector_paused
 from raylaunch._internal.core.protocol.rank_link import Channel, Request
 from raylaunch._internal.core.rank.hooks import RankHooks
 from raylaunch._internal.core.rank.progress import wait_until
@@ -100,7 +99,7 @@ class _Inspector:
 def _inspect(recorder: FlightRecorder, *, is_survivor: bool) -> Inspection:
     record = recorder.read()
     main_thread_id = threading.main_thread().ident or 0
-    with _gc_paused():
+    with garbage_collector_paused():  # Before Python 3.11.9, a collection can deadlock this (CPython issue 106883).
         # Both functions of `sys` are documented, despite their underscores.
         stacks = {thread_id: _copy_stack(frame) for thread_id, frame in sys._current_frames().items()}  # noqa: SLF001
         exc_info = sys._current_exceptions().get(main_thread_id)  # noqa: SLF001
@@ -172,19 +171,6 @@ def _waits_on_purpose(frame: Frame) -> bool:
     if _DEBUGGER_MODULE.match(frame.module):
         return True
     return frame.module == wait_until.__module__ and frame.function == wait_until.__name__
-
-
-@contextlib.contextmanager
-def _gc_paused() -> Iterator[None]:
-    """Pause the garbage collector on versions where it can deadlock `sys._current_frames` (CPython issue 106883)."""
-    must_pause = (3, 11) <= sys.version_info < (3, 11, 9) and gc.isenabled()
-    if must_pause:
-        gc.disable()
-    try:
-        yield
-    finally:
-        if must_pause:
-            gc.enable()
 
 
 def _format_stack(thread: str, frames: list[Frame]) -> str:

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
-from unittest import mock
-
 import pytest
 
-from raylaunch._internal.core.coordinator import actor
 from raylaunch._internal.core.coordinator.cluster_state import Bundle, Group, Slot, Worker, WorkerState
 from raylaunch._internal.core.coordinator.liveness import SILENT_NODE_SECONDS, HeartbeatMonitor
 from raylaunch._internal.options.timeouts import Timeouts
@@ -78,17 +74,6 @@ def test_a_late_poll_doesnt_use_up_even_a_short_timeout():
     monitor.poll_silent_workers(node.workers, 0.0)
     monitor.record("a", [1, 2], 10.0)
     assert monitor.poll_silent_workers(node.workers, 10.0) == []
-
-
-def test_many_nodes_dont_flood_a_coordinator_that_has_no_state_yet(monkeypatch):
-    monkeypatch.setattr(actor, "gc", mock.Mock())
-    coordinator = actor.CoordinatorActor("run", Timeouts(), driver_pid=0, owns_job=True, identity=b"")
-
-    async def last_interval() -> float:
-        replies = [await coordinator.heartbeat(f"node{number}", []) for number in range(1000)]
-        return replies[-1].interval
-
-    assert asyncio.run(last_interval()) == pytest.approx(7.5)
 
 
 def test_killed_workers_are_not_missed_but_their_node_is():

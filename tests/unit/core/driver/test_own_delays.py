@@ -6,14 +6,17 @@ import asyncio
 import time
 from concurrent.futures import Future
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
+from raylaunch._internal.core.coordinator import actor
 from raylaunch._internal.core.driver import nodes as nodes_module
 from raylaunch._internal.core.driver.coordinator_link import MAX_BATCH_SIZE
 from raylaunch._internal.core.driver.loop import DriverLoop
 from raylaunch._internal.core.driver.nodes import NodeLink, Nodes
 from raylaunch._internal.core.driver.replies import reply_within
+from raylaunch._internal.options.timeouts import Timeouts
 
 
 def test_a_reply_counts_although_the_driver_was_busy_for_the_whole_timeout():
@@ -90,3 +93,14 @@ def test_a_backlog_reaches_the_coordinator_in_order_and_in_bounded_calls():
     asyncio.run(main())
     assert [event for batch in calls for event in batch] == backlog
     assert max(map(len, calls)) == MAX_BATCH_SIZE
+
+
+def test_many_nodes_dont_flood_a_coordinator_that_has_no_state_yet(monkeypatch):
+    monkeypatch.setattr(actor, "gc", mock.Mock())
+    coordinator = actor.CoordinatorActor("run", Timeouts(), driver_pid=0, owns_job=True, identity=b"")
+
+    async def last_interval() -> float:
+        replies = [await coordinator.heartbeat(f"node{number}", []) for number in range(1000)]
+        return replies[-1].interval
+
+    assert asyncio.run(last_interval()) == pytest.approx(7.5)
