@@ -9,7 +9,8 @@ the chunks of the tensors. Begin with `capture.py`:
     tree.py           flattens and pickles the tree
     tensors.py        describes, allocates and compares tensors
     objects.py        handles the special cases of modules and optimizers
-    places.py         finds the objects in the entries without calling `state_dict`
+    walker.py         searches the program's objects without calling `state_dict`
+    places.py         finds the mutable objects in the entries
     epoch_objects.py  records which objects the steps of an epoch have replaced
     loaders.py        seeds and checks the loaders that are entries, such as a `StatefulDataLoader`
     streams.py        corrects how a Hugging Face `IterableDataset` resumes

@@ -31,7 +31,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from raylaunch._internal.failures.errors import StateError
-from raylaunch.state._entries import objects, tree
+from raylaunch.state._entries import objects, tree, walker
 from raylaunch.state._entries.tensors import (
     PLAIN_TYPES,
     Chunk,
@@ -180,10 +180,12 @@ class EntryTraversal:
         """Visit all entries. Raise `StateError` for a value that can't be restored exactly."""
         # A tensor that occurs twice is stored only at its first occurrence. Visit the modules first, so that their
         # tensors are stored under the module's keys and are recognized as parameters or buffers.
-        seen_ids: set[int] = set()
+        parts_of = walker.once(walker.saved_parts)
         for name, value in entries.items():
             with tree.refusing_deep_nesting(name):
-                self._visit_modules(name, value, seen_ids)
+                for place in walker.walk({name: value}, parts_of):
+                    if isinstance(place.value, nn.Module):
+                        self._visit(place.key(), place.value, VisitScope())
 
         self.entries = self._visit_group(entries, VisitScope())
         self.per_rank = self._visit_group(per_rank, VisitScope(per_rank=True))
@@ -212,15 +214,6 @@ class EntryTraversal:
         self._visit_state_dicts()
         return nodes
 
-    def _visit_modules(self, key: str, value: Any, seen_ids: set[int]) -> None:
-        """Visit only the modules in a value, searching nested containers for them."""
-        if isinstance(value, nn.Module):
-            self._visit(key, value, VisitScope())
-        elif objects.is_saved_by_parts(value) and id(value) not in seen_ids:
-            seen_ids.add(id(value))
-            for name, child in tree.without_scalars(tree.items_of(value), tree.attributes_of(value)):
-                self._visit_modules(f"{key}.{name}", child, seen_ids)
-
     def _visit(self, key: str, value: Any, scope: VisitScope) -> Any:
         """Return the tree node for a value. An object that occurs several times has a single node."""
         if type(value) in tree.SCALAR_TYPES:
@@ -243,7 +236,7 @@ class EntryTraversal:
         return node
 
     def _visit_new(self, key: str, value: Any, scope: VisitScope) -> Any:
-        if type(value) in (dict, list, tuple):
+        if type(value) in tree.BUILTIN_CONTAINERS:
             return self._visit_container(key, value, scope)
         if objects.is_stateful(value):
             return self._visit_stateful(key, value, scope)

@@ -19,7 +19,7 @@ from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._entries import objects, tree
 from raylaunch.state._entries.capture import EntryTraversal
 from raylaunch.state._entries.generators import derive_seed
-from raylaunch.state._entries.seeding import nested_attributes
+from raylaunch.state._entries.walker import nested_attributes
 from raylaunch.state._run.messages import Messages
 
 #: A subclass that overrides `__iter__` may have a repeatable order.
@@ -45,7 +45,7 @@ class StatefulLoaders:
         for key, value in traversal.stateful.items():
             if not (objects.is_loader(value) and tree.belongs_to(key, names)):
                 continue
-            streams = [attribute for _, attribute in nested_attributes(value) if _is_hugging_face_stream(attribute)]
+            streams = [place.value for place in nested_attributes(value) if _is_hugging_face_stream(place.value)]
             for stream in streams:
                 from raylaunch.state._entries.streams import make_resumable  # This module needs datasets.
 

@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._entries.tensors import PLAIN_TYPES, is_sharded
-from raylaunch.state._entries.tree import UNNAMED_PARAMETER, attributes_of, is_container, is_immutable
+from raylaunch.state._entries.tree import UNNAMED_PARAMETER, attributes_of, is_immutable
 from raylaunch.state._format import Leaf, SavedContainer, SavedObject
 
 if TYPE_CHECKING:
@@ -55,11 +55,6 @@ def is_plain(value: object) -> bool:
     is_ordinary = cls.__new__ is base.__new__ and cls.__reduce__ is base.__reduce__ and not hasattr(cls, "__setstate__")
     has_hidden_position = issubclass(cls, DataLoader | io.IOBase) or cls.__module__.startswith("raylaunch.")
     return has_attributes and is_ordinary and not (has_hidden_position or is_immutable(value) or is_stateful(value))
-
-
-def is_saved_by_parts(value: object) -> bool:
-    """Return whether a value outside of any state dict is saved through its items and its attributes."""
-    return not is_stateful(value) if is_container(value) else is_plain(value)
 
 
 def is_instance(value: Any, module: str, *class_names: str) -> bool:

@@ -2,17 +2,17 @@
 
 Unlike a traversal, this search calls no `state_dict`, which may be slow or a collective, so it can run in each epoch.
 It follows attributes instead. These may lead to anything, such as a data set, so the search has a limit.
+
+An item that has just been appended has the index -1 in its place's name, however long its list is.
 """
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import types
 import weakref
 from collections import deque
 from collections.abc import Hashable, Iterator, Mapping
-from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -23,74 +23,37 @@ from torch.utils.data import DataLoader, Sampler
 from raylaunch.state._entries import objects, tree
 from raylaunch.state._entries.capture import is_array, is_random_generator
 from raylaunch.state._entries.tensors import PLAIN_TYPES, is_sharded, local_shard
+from raylaunch.state._entries.walker import NO_PARTS, SEARCH_LIMIT, Parts, Place, walk
 
-#: The search sees only this many items and attributes of an entry, besides those of modules.
-_SEARCH_LIMIT = 10_000
 #: The last items of a sequence have negative indices, and are searched even if the whole sequence exceeds the limit.
 _TAIL_LENGTH = 10
-#: A dead proxy raises an error even in `isinstance`.
-_SKIPPED_TYPES = tree.SCALAR_TYPES | set(weakref.ProxyTypes)
 _OPAQUE_TYPES = (torch.Tensor, Optimizer, DataLoader, Sampler, type, types.ModuleType)
 _MODULE_INTERNALS = frozenset(vars(nn.Module()))
 #: A module saves its plain attributes only if it overrides one of these methods.
 _SAVING_METHODS = ("state_dict", "_save_to_state_dict", "get_extra_state")
 
 
-@dataclass(eq=False, slots=True)
-class Place:
-    """An item or an attribute, and the object that it holds."""
-
-    #: A dotted name. An item that has just been appended has the index -1, however long its list is.
-    name: str
-    entry_name: str
-    value: Any
-    owner: Place | None = None
-    #: The index, the key or the attribute's name in the owner.
-    selector: Any = None
-    is_attribute: bool = False
-    #: The `identity` that the object had during the search.
-    identity: Hashable = None
-    #: The items and attributes that the search has seen, each with its selector.
-    parts: tuple[tuple[Any, Any], ...] = ()
-
-    def is_in_stateful_object(self) -> bool:
-        return self.owner is not None and (self.owner.is_in_stateful_object() or objects.is_stateful(self.owner.value))
-
-    def outline(self) -> Any:
-        """For a container in a stateful object, return a value that changes if a part is added or replaced."""
-        if not (tree.is_container(self.value) and self.is_in_stateful_object()):
-            return None
-        length = len(self.value) if isinstance(self.value, list | dict | deque) else None
-        return length, [part if type(part) in tree.SCALAR_TYPES else id(part) for _, part in self.parts]
-
-    def assign(self, value: Any) -> None:
-        """Put another object into this place, which must have an owner."""
-        assert self.owner is not None
-        self.value = value
-        owner = self.owner.value
-        if isinstance(owner, nn.Module):
-            setattr(owner, self.selector, value)
-        elif self.is_attribute:
-            object.__setattr__(owner, self.selector, value)
-        elif isinstance(owner, tuple):
-            items = list(owner)
-            items[self.selector] = value
-            self.owner.assign(tuple.__new__(type(owner), items))
-        else:
-            owner[self.selector] = value
-
-
 def find_places(entries: Mapping[str, Any]) -> dict[str, Place]:
     """Return the places of all that can be restored in place, by name, with the shallow ones first."""
     places = {}
     for name, entry in entries.items():
-        for place in _search(Place(name, name, entry)):
+        for place in _search(name, entry):
             if _is_mutable(place.value) or (objects.is_plain(place.value) and not place.is_in_stateful_object()):
                 # An attribute may keep a tensor whose memory torch refuses to show, such as one from inside of `vmap`.
-                with contextlib.suppress(RuntimeError):
+                try:
                     place.identity = identity(place.value)
-                    places[place.name] = place
+                except RuntimeError:
+                    continue
+                places[place.name] = place
     return places
+
+
+def outline(place: Place) -> object:
+    """For a container in a stateful object, return a value that changes if a part is added or replaced."""
+    if not (tree.is_container(place.value) and place.is_in_stateful_object()):
+        return None
+    length = len(place.value) if isinstance(place.value, list | dict | deque) else None
+    return length, [part if type(part) in tree.SCALAR_TYPES else id(part) for part in place.parts]
 
 
 def identity(value: Any) -> Hashable:
@@ -101,50 +64,60 @@ def identity(value: Any) -> Hashable:
     return (value.ctypes.data, value.shape, value.strides) if is_array(value) else id(value)
 
 
-def _search(entry: Place) -> Iterator[Place]:
+def _search(name: str, entry: object) -> Iterator[Place]:
+    """Yield the places in an entry. The parts of modules don't count towards the limit."""
     # A container is searched in each of its places, because a prologue may assign a constant that an attribute keeps.
     seen_object_ids = set()
-    remaining = _SEARCH_LIMIT
-    pending = deque([entry])
-    while pending:
-        place = pending.popleft()
-        yield place
+    remaining = SEARCH_LIMIT
+
+    def parts_of(place: Place) -> Parts:
+        nonlocal remaining
         value = place.value
-        is_module = isinstance(value, nn.Module)
-        if not _is_searched(value) or id(value) in seen_object_ids or not (remaining > 0 or is_module):
-            continue
+        is_module = issubclass(type(value), nn.Module)
+        if not (remaining > 0 or is_module) or not _is_searched(value) or id(value) in seen_object_ids:
+            return NO_PARTS
         if not tree.is_container(value):
             seen_object_ids.add(id(value))
-        for is_attribute, parts in ((False, _items(value, limit=remaining)), (True, _attributes(value))):
-            remaining -= 0 if is_module else len(parts)
-            place.parts += tuple(parts)
-            for selector, child in parts:
-                if type(child) not in _SKIPPED_TYPES:
-                    name = f"{place.name}.{selector}"
-                    pending.append(Place(name, entry.name, child, place, selector=selector, is_attribute=is_attribute))
+        items, attributes = _items(value, limit=remaining), _attributes(value)
+        place.parts = (*items.values(), *attributes.values())
+        remaining -= 0 if is_module else len(place.parts)
+        return items, attributes
+
+    for place in walk({name: entry}, parts_of, shallow_first=True):
+        if type(place.value) not in weakref.ProxyTypes:  # A dead proxy raises an error even in `isinstance`.
+            # `key` would be slow for the thousands of levels of a container that contains itself.
+            place.name = name if place.owner is None else f"{place.owner.name}.{place.selector}"
+            place.entry_name = name
+            yield place
 
 
-def _items(value: Any, *, limit: int) -> list[tuple[Any, Any]]:
+def _items(value: object, *, limit: int) -> dict[object, object]:
     if isinstance(value, dict):
-        return list(itertools.islice(reversed(tree.dict_base(value).items(value)), max(limit, 0)))
+        return dict(itertools.islice(reversed(tree.dict_base(value).items(value)), max(limit, 0)))
     if not isinstance(value, list | tuple | deque):
-        return []
-    tail = list(zip(range(-1, -_TAIL_LENGTH - 1, -1), reversed(value), strict=False))
+        return {}
+    tail = dict(zip(range(-1, -_TAIL_LENGTH - 1, -1), reversed(value), strict=False))
     head_length = len(value) - len(tail) if len(value) <= limit else 0
-    return [*tail, *enumerate(itertools.islice(value, head_length))]
+    return dict(itertools.chain(tail.items(), enumerate(itertools.islice(value, head_length))))
 
 
-def _attributes(value: Any) -> list[tuple[str, Any]]:
+def _attributes(value: object) -> dict[str, object]:
     if not isinstance(value, nn.Module):
-        return list(tree.attributes_of(value).items())
+        return tree.attributes_of(value)
     namespace = vars(value)
-    attributes = [*namespace["_parameters"].items(), *namespace["_buffers"].items(), *namespace["_modules"].items()]
+    attributes = dict(
+        [*namespace["_parameters"].items(), *namespace["_buffers"].items(), *namespace["_modules"].items()]
+    )
     if any(getattr(type(value), name) is not getattr(nn.Module, name) for name in _SAVING_METHODS):
-        attributes += [(name, namespace[name]) for name in sorted(namespace.keys() - _MODULE_INTERNALS)]
+        attributes |= {name: namespace[name] for name in sorted(namespace.keys() - _MODULE_INTERNALS)}
     return attributes
 
 
 def _is_searched(value: Any) -> bool:
+    if type(value) in tree.BUILTIN_CONTAINERS:
+        return True
+    if type(value) in weakref.ProxyTypes:
+        return False
     # An entry may refer to its State, through which the search would find the other entries again.
     return not (isinstance(value, _OPAQUE_TYPES) or str(type(value).__module__).startswith("raylaunch."))
 

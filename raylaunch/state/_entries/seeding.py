@@ -7,25 +7,21 @@ import copy
 import random
 import sys
 from collections.abc import Iterator
-from types import ModuleType
 from typing import Any
 
 import torch
 
 from raylaunch.state._entries.generators import derive_seed, preserve_cpu_generators, seed_cpu_generators
+from raylaunch.state._entries.walker import nested_attributes
 from raylaunch.state._format import DataOrder
-
-#: The depth of the search for generators, which reaches `subset.dataset.transform.transforms[0].rng`.
-SEARCH_DEPTH = 5
-#: Longer containers are taken for data, and aren't searched.
-MAX_SEARCHED_ITEMS = 32
 
 
 def seed_from_generators(sampler: Any, *, dataset: Any) -> int:
     """Hash the states of a sampler's own generators. Generators that belong to the data set don't count."""
     numpy_random = sys.modules.get("numpy.random")
     states: list[Any] = []
-    for _, value in nested_attributes(sampler, ancestors=(id(dataset),)):
+    for place in nested_attributes(sampler, excluded=dataset):
+        value = place.value
         if isinstance(value, torch.Generator):
             states.append(value.get_state().tolist())
         elif type(value) is random.Random:
@@ -44,7 +40,9 @@ def seeded_sampler(sampler: Any, order: DataOrder, *position: int) -> Iterator[N
     with preserve_cpu_generators(), contextlib.ExitStack() as restores:
         seed_cpu_generators(derive_seed(order.seed, *position))
         numpy_random = sys.modules.get("numpy.random")
-        for path, value in nested_attributes(sampler):
+        for place in nested_attributes(sampler):
+            value = place.value
+            path = tuple(part.selector for part in place.lineage()[1:])
             own_seed = derive_seed(order.sampler_seed, *position, repr(path).encode())
             if isinstance(value, torch.Generator):
                 restores.callback(value.set_state, value.get_state())
@@ -60,20 +58,3 @@ def seeded_sampler(sampler: Any, order: DataOrder, *position: int) -> Iterator[N
                 restores.callback(setattr, bits, "state", bits.state)
                 bits.state = type(bits)(own_seed).state
         yield
-
-
-def nested_attributes(
-    value: Any, *, path: tuple[Any, ...] = (), ancestors: tuple[int, ...] = ()
-) -> Iterator[tuple[Any, Any]]:
-    """Yield a value and its nested attributes and items, each with the names and indices that lead to it."""
-    if id(value) in ancestors or isinstance(value, ModuleType | type):
-        return
-    yield path, value
-    if len(path) == SEARCH_DEPTH:
-        return
-
-    children = list(getattr(value, "__dict__", {}).items())
-    if type(value) in (list, tuple, dict) and len(value) <= MAX_SEARCHED_ITEMS:
-        children = list(enumerate(value.values() if isinstance(value, dict) else value))
-    for name, child in children:
-        yield from nested_attributes(child, path=(*path, name), ancestors=(*ancestors, id(value)))

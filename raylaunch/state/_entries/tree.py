@@ -25,7 +25,6 @@ import enum
 import fractions
 import functools
 import io
-import itertools
 import pathlib
 import pickle
 import sys
@@ -50,6 +49,8 @@ from raylaunch.state._format import (
 
 #: The most common immutable types. A sequence that contains only these types is copied without visiting each item.
 SCALAR_TYPES = frozenset({type(None), bool, int, float, complex, str, bytes, range})
+#: These containers have neither attributes nor a state dict. Testing for them first makes large entries cheaper.
+BUILTIN_CONTAINERS = frozenset({dict, list, tuple})
 _IMMUTABLE_TYPES = (
     *SCALAR_TYPES,
     enum.Enum,
@@ -82,12 +83,12 @@ def are_scalars(items: Iterable[object]) -> bool:
     return SCALAR_TYPES.issuperset(map(type, items))
 
 
-def without_scalars(items: dict[Any, Any] | list[Any], attributes: Mapping[str, Any]) -> Iterator[tuple[Any, Any]]:
-    """Yield the name and the value of each item and each attribute that isn't a scalar."""
-    pairs: Iterable[tuple[Any, Any]] = items.items() if isinstance(items, dict) else enumerate(items)
+def without_scalars(items: dict[Any, Any] | list[Any]) -> Iterable[tuple[Any, Any]]:
+    """Return the key or the index, and the value, of each item that isn't a scalar."""
     if are_scalars(items.values() if isinstance(items, dict) else items):
-        pairs = ()
-    return (pair for pair in itertools.chain(pairs, attributes.items()) if type(pair[1]) not in SCALAR_TYPES)
+        return ()
+    pairs = items.items() if isinstance(items, dict) else enumerate(items)
+    return (pair for pair in pairs if type(pair[1]) not in SCALAR_TYPES)
 
 
 def is_container(value: Any) -> bool:
@@ -108,7 +109,7 @@ def items_of(container: Any) -> dict[Any, Any] | list[Any]:
 
 def attributes_of(container: Any) -> dict[str, Any]:
     """Return the instance attributes of a container, which are the fields in the case of a dataclass."""
-    if type(container) in (dict, list, tuple):
+    if type(container) in BUILTIN_CONTAINERS:
         return {}
     attributes: dict[str, Any] = {}
     if not is_own_namespace(container):
@@ -216,9 +217,7 @@ def _is_plain_sequence(node: SavedContainer) -> bool:
     """Return whether a container is a sequence without tensors or dicts, which DCP stores as a single value."""
     if isinstance(node.items, dict) or node.attributes:
         return False
-    nested = [
-        item for _, item in without_scalars(node.items, {}) if isinstance(item, (Leaf, SavedObject, SavedContainer))
-    ]
+    nested = [item for _, item in without_scalars(node.items) if isinstance(item, (Leaf, SavedObject, SavedContainer))]
     return all(isinstance(item, SavedContainer) and _is_plain_sequence(item) for item in nested)
 
 

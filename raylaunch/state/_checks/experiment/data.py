@@ -31,7 +31,7 @@ from raylaunch._deadlines import Deadline
 from raylaunch.state._checks.experiment.digest import dataset_digest
 from raylaunch.state._checks.experiment.samples import find_other_samples, is_related, load_fingerprints
 from raylaunch.state._checks.experiment.table import Table, describe_difference, find_differences
-from raylaunch.state._entries.seeding import nested_attributes
+from raylaunch.state._entries.walker import nested_attributes
 
 #: How long the first step may wait for the samples, in seconds.
 SAMPLE_SECONDS = 0.9
@@ -71,7 +71,8 @@ def describe_data(dataset: Any, *, seconds: float | None = None, may_be_restored
         return table
 
     table[_SAMPLES], is_seeding = load_fingerprints(dataset, deadline)
-    parts = {id(part): part for _, part in nested_attributes(dataset) if part is dataset or isinstance(part, Dataset)}
+    values = (place.value for place in nested_attributes(dataset))
+    parts = {id(part): part for part in values if part is dataset or isinstance(part, Dataset)}
     table[_IS_IN_DOUBT] = is_seeding or may_be_restored or any(key in _used_datasets for key in parts)
     with contextlib.suppress(TypeError):  # A list can't be referred to weakly.
         _used_datasets.update(parts)

@@ -11,6 +11,10 @@ from typing import Any
 from torch.utils.data import ConcatDataset, Dataset, Subset
 
 from raylaunch.state._entries.tensors import text_digest
+from raylaunch.state._entries.walker import NO_PARTS, Parts, Place, walk
+
+#: A `Subset` within more wrappers isn't compared between the ranks, so it is never refused.
+_MAX_WRAPPERS = 3
 
 
 def dataset_digest(dataset: Any) -> str:
@@ -29,13 +33,17 @@ def dataset_digest(dataset: Any) -> str:
     return text_digest(parts)
 
 
-def find_subsets(dataset: Any, *, depth: int = 4) -> list[Any]:
+def find_subsets(dataset: object) -> list[Any]:
     """Return the `Subset`s among a data set and the data sets that it wraps, as for a transform, or concatenates."""
-    if depth == 0 or not hasattr(type(dataset), "__getitem__"):
-        return []
+    return [place.value for place in walk([dataset], _wrapped_datasets) if isinstance(place.value, Subset)]
+
+
+def _wrapped_datasets(place: Place) -> Parts:
+    dataset = place.value
+    if not hasattr(type(dataset), "__getitem__") or len(place.lineage()) > _MAX_WRAPPERS:
+        return NO_PARTS
     inner = dataset.datasets if type(dataset) is ConcatDataset else getattr(dataset, "__dict__", {}).values()
-    found = [subset for item in inner if isinstance(item, Dataset) for subset in find_subsets(item, depth=depth - 1)]
-    return [dataset, *found] if isinstance(dataset, Subset) else found
+    return [item for item in inner if isinstance(item, Dataset)], {}
 
 
 def subset_indices(dataset: Any) -> list[int]:

@@ -12,7 +12,7 @@ from raylaunch.state._checks.experiment import data
 from raylaunch.state._checks.experiment.digest import dataset_digest, find_subsets, subset_indices
 from raylaunch.state._checks.experiment.table import Table, describe_difference, refuses
 from raylaunch.state._entries.places import find_places
-from raylaunch.state._entries.seeding import nested_attributes
+from raylaunch.state._entries.walker import nested_attributes
 from raylaunch.state._format import LoaderPosition, Structure
 from raylaunch.state._run.messages import FRESH_START_ADVICE, Messages
 from raylaunch.state._run.peers import PeerGroup
@@ -105,7 +105,7 @@ class LoaderComparison:
         restored_ids = {id(place.value) for group in self._entries for place in find_places(group).values()}
         if id(dataset) in restored_ids or id(getattr(dataset, "indices", dataset)) in restored_ids:
             return {data.LENGTH: len(dataset)}
-        has_entry = any(id(part) in restored_ids for _, part in nested_attributes(dataset))
+        has_entry = any(id(place.value) in restored_ids for place in nested_attributes(dataset))
         deadline = Deadline(self._seconds)
         table = data.describe_data(
             dataset, seconds=0 if has_entry else self._seconds, may_be_restored=self._classes.has_shown_progress

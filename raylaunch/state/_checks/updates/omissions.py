@@ -31,6 +31,7 @@ from torch.optim.swa_utils import AveragedModel
 from raylaunch.state._checks.updates import unsaved
 from raylaunch.state._checks.updates.gradients import LeftGradient
 from raylaunch.state._entries import objects, tree
+from raylaunch.state._entries.walker import NO_PARTS, Parts, once, saved_parts, walk
 from raylaunch.state._run.messages import Messages
 
 _HARMLESS_IF = {
@@ -251,18 +252,20 @@ def saved_ids_of(entries: list[dict[str, Any]]) -> set[int]:
 
 def saved_objects_of(entries: list[dict[str, Any]]) -> dict[int, Any]:
     """Return the objects of the `_SAVED_TYPES` in the entries and in the attributes of wrappers, by their ids."""
-    values = {}
-    pending: list[tuple[Any, bool]] = [(group, False) for group in entries]
-    while pending:
-        value, is_in_stateful_object = pending.pop()
-        if type(value) not in tree.SCALAR_TYPES and id(value) not in values:
-            values[id(value)] = value
-            with contextlib.suppress(ReferenceError):  # An attribute may be the weak proxy of a dead object.
-                is_stateful = objects.is_stateful(value)
-                # A stateful object's attributes may lead to anything, so plain objects count only outside of it.
-                if is_stateful or tree.is_container(value) or (not is_in_stateful_object and objects.is_plain(value)):
-                    pending += [(child, is_in_stateful_object or is_stateful) for child in _saved_children(value)]
-    return {key: value for key, value in values.items() if issubclass(type(value), _SAVED_TYPES)}
+    values = [place.value for place in walk(entries, once(saved_parts))]
+    stateful = [value for value in values if type(value) not in tree.BUILTIN_CONTAINERS and objects.is_stateful(value)]
+    values += [place.value for place in walk(stateful, once(_parts_in_stateful_object))]
+    return {id(value): value for value in values if issubclass(type(value), _SAVED_TYPES)}
+
+
+def _parts_in_stateful_object(value: object) -> Parts:
+    """Follow containers and stateful objects, but no plain objects, which may lead to anything."""
+    if type(value) in tree.BUILTIN_CONTAINERS:
+        return saved_parts(value)
+    with contextlib.suppress(ReferenceError):  # An attribute may be the weak proxy of a dead object.
+        if objects.is_stateful(value) or tree.is_container(value):
+            return _saved_children(value), {}
+    return NO_PARTS
 
 
 def _saved_children(value: Any) -> list[Any]:
@@ -279,4 +282,4 @@ def _saved_children(value: Any) -> list[Any]:
             variables = inspect.getclosurevars(state_dict)
             named = (*variables.nonlocals.values(), *variables.globals.values())
             attributes += [item for item in named if issubclass(type(item), _SAVED_TYPES)]
-    return [*attributes, *(item for _, item in tree.without_scalars(tree.items_of(value), {}))]
+    return [*attributes, *(item for _, item in tree.without_scalars(tree.items_of(value)))]

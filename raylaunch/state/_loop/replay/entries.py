@@ -9,27 +9,23 @@ from __future__ import annotations
 
 import itertools
 import pickle
-from collections import deque
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Hashable, Mapping
 from dataclasses import replace
 from typing import Any
 
 import torch
 
 from raylaunch._internal.failures.errors import StateError
-from raylaunch.state._entries import objects, tree
+from raylaunch.state._entries import tree
 from raylaunch.state._entries.capture import EntryTraversal, is_random_generator
 from raylaunch.state._entries.restore import Restoration, restore_value
 from raylaunch.state._entries.tensors import Chunk, checksum_all, local_shard
+from raylaunch.state._entries.walker import SEARCH_LIMIT, once, saved_parts, walk
 from raylaunch.state._format import Structure
 from raylaunch.state._loop.replay.receivers import ReplayedObjects
 from raylaunch.state._run.messages import Messages
 from raylaunch.state._run.peers import PeerGroup
 from raylaunch.state._saving.contents import StateContents, garbage_collector_paused
-
-#: The search for generators sees this many items of an entry, and looks into this many of its containers.
-_SEARCHED_ITEMS = 10_000
-_SEARCHED_CONTAINERS = 200
 
 
 class EntryBackup:
@@ -124,22 +120,13 @@ def set_entry_generators(entries: Mapping[str, Any], copies: Mapping[str, bytes]
 
 def _find_generators(entries: Mapping[str, Any]) -> dict[str, Any]:
     """Search the containers. Unlike a traversal, this calls no `state_dict`, so it is cheap enough for each epoch."""
-    searches = [itertools.islice(_nested_items(name, entry), _SEARCHED_ITEMS) for name, entry in entries.items()]
-    return {key: value for key, value in itertools.chain(*searches) if is_random_generator(value)}
-
-
-def _nested_items(name: str, entry: Any) -> Iterator[tuple[str, Any]]:
-    """Yield an entry and the objects in its containers, each with its key, and the shallow ones first."""
-    yield name, entry
-    pending = deque([(name, entry)])
-    seen_ids: set[int] = set()
-    while pending and len(seen_ids) < _SEARCHED_CONTAINERS:
-        key, value = pending.popleft()
-        if objects.is_saved_by_parts(value) and id(value) not in seen_ids:
-            seen_ids.add(id(value))
-            for selector, child in tree.without_scalars(tree.items_of(value), tree.attributes_of(value)):
-                pending.append((f"{key}.{selector}", child))
-                yield pending[-1]
+    generators = {}
+    for name, entry in entries.items():
+        places = walk({name: entry}, once(saved_parts), shallow_first=True)
+        for place in itertools.islice(places, SEARCH_LIMIT):
+            if type(place.value) not in tree.BUILTIN_CONTAINERS and is_random_generator(place.value):
+                generators[place.key()] = place.value
+    return generators
 
 
 def _chunks(traversal: EntryTraversal) -> list[Chunk]:
