@@ -1,6 +1,6 @@
 """Traverses the entries of a `State`, and converts them to a tree (see `tree.py`) and a list of chunks.
 
-`contents.py` runs a traversal whenever it needs the current state, such as for each snapshot and each checkpoint.
+`_saving/contents.py` runs a traversal whenever it needs the current state, such as for each snapshot and checkpoint.
 
 `State` restores objects in place, because the program keeps using its own references to them. The traversal rejects
 types that can't be restored in place. Values inside a state dict are an exception and may have any picklable type,
@@ -104,12 +104,12 @@ class EntryTraversal:
 
     Args:
         rank: The rank of this process.
-        stage: The first rank of this rank's stage, or None without a pipeline (see `stages.py`).
+        stage: The first rank of this rank's stage, or None without a pipeline (see `_checks/entries/stages.py`).
         describer: Computes and caches the layouts of the tensors.
         inventory: The objects of the set-up, or None if this traversal looks for such objects.
         skipped: The keys of the parameters that are omitted as long as they are frozen.
         read_loader: Returns the state dict of a stateful loader, given its key and the loader (see `loaders.py`).
-        differing: The keys of further tensors that are saved like buffers (see `differing.py`).
+        differing: The keys of further tensors that are saved like buffers (see `_checks/entries/differing.py`).
     """
 
     def __init__(
@@ -493,7 +493,7 @@ class EntryTraversal:
         # A parameter group may have an uninitialized buffer, as in some versions of distributed Muon.
         is_optimizer_state = scope.in_optimizer and ".param_groups." not in key
         must_be_finite = is_trained or is_wrapped_parameter or is_optimizer_state
-        # `differing.py` doesn't compare the ranks of a stage, so each of these ranks saves its own untrained tensors.
+        # The ranks of a stage aren't searched for tensors that differ, so each saves its own untrained tensors.
         is_buffer = self._stage is not None and not must_be_finite
         stored_key, layout = self._store(key, tensor, scope, is_buffer=is_buffer, must_be_finite=must_be_finite)
         return layout.leaf(stored_key, is_parameter=is_parameter, requires_grad=is_trained, origin=origin)

@@ -268,7 +268,7 @@ def loads(data: bytes, known: Definitions) -> Structure:
 
 
 class Placeholder:
-    """Stands in for a class or function that `State.peek` can't import, and for the instances of such a class."""
+    """Replaces a class or function that `State.peek` can't import, and for the instances of such a class."""
 
     def __init__(self, *_: Any) -> None:
         pass

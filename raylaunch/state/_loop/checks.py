@@ -128,7 +128,7 @@ class StepChecks:
     def finish_step(self) -> None:
         """Check the current step, before it is counted."""
         if not self.omissions.has_updated_entries:
-            parameters = self._contents.warn_about_pending_gradients()
+            parameters = self._contents.pending_gradients.warn()
             if is_new_run() and not self._contents.is_driven:
                 self.omissions.watch_gradient(parameters)
         self.omissions.finish_step(may_save_position=bool(self._sources or self._contents.per_rank))

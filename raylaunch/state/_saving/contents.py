@@ -6,7 +6,7 @@ reported by the first save, so that the user doesn't discover them only after a 
 
 Two kinds of information are saved for these checks. *Settings* are the values with which training began (see
 `_checks/experiment/rates.py`). *Properties* are facts that a state dict doesn't restore, such as tied weights (see
-`parameters.py`).
+`_checks/entries/parameters.py`).
 
 The program may add *late entries* until its loop starts. The constructor of `State` loads all saved tensors anyway, so
 that it can still skip a damaged checkpoint. The tensors of a late entry are kept until the program adds that entry.
@@ -19,24 +19,26 @@ import contextlib
 import functools
 import gc
 import time
-import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 
-from raylaunch._client import Client, StateAction, can_resize
 from raylaunch._internal.failures.errors import StateError
+from raylaunch.state._checks.entries import replicas
 from raylaunch.state._checks.entries.classes import ClassCheck
 from raylaunch.state._checks.entries.differing import find_differing_keys
 from raylaunch.state._checks.entries.divided import DividedOptimizers
 from raylaunch.state._checks.entries.frozen import SkippedParameters
 from raylaunch.state._checks.entries.parameters import ParameterChanges
+from raylaunch.state._checks.entries.resizes import ResizeCheck
+from raylaunch.state._checks.entries.restorable import require_no_cycle, require_same_entries, require_savable
 from raylaunch.state._checks.entries.stages import Stages
 from raylaunch.state._checks.experiment import settings
 from raylaunch.state._checks.experiment.hyperparameters import Hyperparameters, Policy
 from raylaunch.state._checks.experiment.table import Table, refuses
+from raylaunch.state._checks.updates.gradients import PendingGradients
 from raylaunch.state._entries import objects, tree
 from raylaunch.state._entries.capture import EntryTraversal, InitialInventory, new_object_error
 from raylaunch.state._entries.captured import CapturedState
@@ -47,33 +49,14 @@ from raylaunch.state._entries.restore import Restoration
 from raylaunch.state._entries.tensors import (
     Chunk,
     TensorDescriber,
-    digest_all,
     first_non_finite,
     local_shard,
-    text_digest,
 )
-from raylaunch.state._format import NO_LOOP, Definitions, Leaf, Property, Structure
-from raylaunch.state._run.messages import FRESH_START_ADVICE, Messages, summarize
+from raylaunch.state._format import NO_LOOP, Leaf, Structure
+from raylaunch.state._run.messages import Messages, summarize
 from raylaunch.state._run.peers import PeerGroup
 from raylaunch.state._run.run_link import raise_not_finite
 from raylaunch.state._saving.snapshots.gpus import wait_for_gpus
-
-_PER_RANK_ADVICE = (
-    ". In a pipeline, pass pipeline_stage to State, and give the layers of different stages different names. If the"
-    " difference is otherwise intended, move the entry to per_rank"
-)
-_ROUNDING_ADVICE = (
-    ". If the copies differ only by rounding, as when the ranks autotune different kernels, pass check_replicas=False"
-    " to State, or to the integration's train or Snapshots. A resume then uses any one of the copies"
-)
-_FRAMEWORK_LOSS = (
-    ". The framework's own checkpoints have only the part of rank 0, so a training that has begun at such a checkpoint"
-    " has lost the other parts"
-)
-_RESIZE_ADVICE = ". To allow other sizes, follow the guide 'Resize a divided optimizer'"
-#: The number of steps in which a process reads the gradients. Reading waits for the GPU, and under a CUDA graph every
-#: step seems to lack an update, because the optimizer's hooks don't run.
-MAX_GRADIENT_CHECKS = 3
 
 
 @contextlib.contextmanager
@@ -130,12 +113,8 @@ class StateContents:
         self.is_driven = is_driven
         self.checks_replicas = check_replicas
         #: The end of each message about tensors that differ. The user of an integration lacks these arguments.
-        self.per_rank_advice = "" if is_driven else _PER_RANK_ADVICE
-        #: The user of an integration can't replace the optimizer's entry, as that guide does.
-        self._resize_advice = "" if is_driven else _RESIZE_ADVICE
+        self.per_rank_advice = "" if is_driven else replicas.PER_RANK_ADVICE
         self._differing_keys: set[str] = set()
-        self._announced_keys: set[str] = set()
-        self._gradient_checks = 0
         #: The parameters of the saved optimizers that are in no entry. That is harmless for as long as they are frozen.
         self._unsaved_parameters: list[tuple[str, torch.Tensor]] = []
         self.entries = dict(entries)
@@ -168,19 +147,20 @@ class StateContents:
         #: Whether the set-up may rebuild the structure and the classes that the saved loop had.
         self.set_up_may_adapt = False
         self.loaders = StatefulLoaders(rank=peers.rank, messages=messages)
+        self.pending_gradients = PendingGradients(rank=peers.rank, messages=messages)
         self._peers = peers
         self._messages = messages
-        self._inventory: InitialInventory | None = None
         self._skipped = SkippedParameters(describer=self.describer, peers=peers)
         self.stages = Stages(pipeline_stage, peers)
         self._divided = DividedOptimizers(stage=self.stages.first_rank, peers=peers, is_exact=check_replicas)
+        self._resizes = ResizeCheck(peers=peers, messages=messages, is_driven=is_driven)
         self._loaded: _LoadedState | None = None
         #: The entries that the program has provided or read. Assigning to any other entry adds a late entry.
         self.known_names = {name for name, value in (self.entries | self.per_rank).items() if value is not None}
 
-        initial = self._traverse()
+        initial = self._traverse(uses_inventory=False)
         self._initial_traversal: EntryTraversal | None = initial
-        self._inventory = InitialInventory(initial)
+        self._inventory: InitialInventory = InitialInventory(initial)
         self._register(initial, names=self.entries | self.per_rank)
 
         self._skipped.select(initial, names=skip_frozen)
@@ -189,7 +169,6 @@ class StateContents:
 
     def _register(self, traversal: EntryTraversal, *, names: Collection[str]) -> None:
         """Record the new entries with the given names, as the program has built them."""
-        assert self._inventory is not None
         for key, value in traversal.stateful.items():
             objects.reject_deepspeed(key, value)
         self._inventory.add(traversal, names)
@@ -202,13 +181,7 @@ class StateContents:
 
         stateful_objects = list(traversal.stateful.values())
         self.has_optimizer = any(map(objects.optimizers_of, stateful_objects))
-        self._has_scaler = any(
-            isinstance(value, torch.amp.GradScaler) and value.is_enabled() for value in stateful_objects
-        )
-        parameter_owners = [
-            value for value in stateful_objects if isinstance(value, (torch.nn.Module, torch.optim.Optimizer))
-        ]
-        self._parameter_owners = [weakref.ref(value) for value in parameter_owners]
+        self.pending_gradients.register(stateful_objects)
 
     # -- the set-up --------------------------------------------------------------------------------------------------
 
@@ -234,18 +207,11 @@ class StateContents:
         return rows
 
     def _refuse_other_settings(self, rows: Table, saved: Structure, *, is_collective: bool) -> None:
-        if not refuses("settings", ignored=self._messages.ignored):
-            return
-        problem = settings.find_other_settings(rows, saved=settings.unpack(saved.model_settings))
-        if is_collective:  # The stages of a pipeline have different modules.
-            problem = next(iter(self._peers.gather_texts(problem)), None)
-        if problem is not None and self.is_driven:
-            advice = 'To accept the new settings, pass ignore_warnings=["settings"] to Snapshots or train'
-            raise StateError(f"{problem}. {FRESH_START_ADVICE}, or another output_dir for Trainer. {advice}")
-        if problem is not None:
-            harmless_if = "the saved weights should continue with the new settings"
-            self._messages.refuse_mistake("settings", f"{problem}. {FRESH_START_ADVICE}", harmless_if=harmless_if)
-            self._messages.raise_refusal()
+        if refuses("settings", ignored=self._messages.ignored):
+            problem = settings.find_other_settings(rows, saved=settings.unpack(saved.model_settings))
+            problems = self._peers.gather_texts(problem) if is_collective else [problem]  # Stages have other modules.
+            if problems and problems[0] is not None:
+                settings.refuse(problems[0], self._messages, is_driven=self.is_driven)
 
     def _accept_models(self, traversal: EntryTraversal, names: Collection[str]) -> None:
         saved_rows = {} if self._loaded is None else settings.unpack(self._loaded.structure.model_settings)
@@ -273,7 +239,7 @@ class StateContents:
         claimed_key = earlier.claimed_key(initial)
         if claimed_key is not None:
             raise StateError(f"an earlier entry refers to {claimed_key}. Pass both entries to the constructor of State")
-        _require_savable({name: (initial.entries | initial.per_rank)[name]}, initial.definitions)
+        require_savable({name: (initial.entries | initial.per_rank)[name]}, initial.definitions)
         rows = {} if may_be_derived else self._describe_models(initial, [name])
         if rows and self._loaded is not None:
             self._refuse_other_settings(rows, self._loaded.structure, is_collective=False)
@@ -353,7 +319,6 @@ class StateContents:
 
     def require_object_from_set_up(self, name: str, value: Any) -> None:
         """Raise the error of the next save at once, if the loop assigns a stateful object to an entry that had none."""
-        assert self._inventory is not None
         if name not in self._inventory.stateful_keys:
             raise new_object_error(name, value)
 
@@ -370,27 +335,6 @@ class StateContents:
                 f"{key} trains a parameter that is in no entry, and won't be restored. {advice}",
                 harmless_if="the program restores that parameter itself",
             )
-
-    def warn_about_pending_gradients(self) -> list[torch.Tensor]:
-        """After a step without an update, warn once if parameters have gradients, and return these parameters."""
-        # A scaler skips the optimizer's step if gradients overflow.
-        if self._has_scaler or self._peers.rank > 0 or self._gradient_checks == MAX_GRADIENT_CHECKS:
-            return []
-        parameters = {parameter for reference in self._parameter_owners for parameter in _parameters_of(reference())}
-        gradients = [(parameter, parameter.grad) for parameter in parameters if parameter.grad is not None]
-        if gradients:  # A program may begin with many steps that only collect data.
-            self._gradient_checks += 1
-        pending = [parameter for parameter, gradient in gradients if local_shard(gradient).any()]
-        if pending:
-            self._gradient_checks = MAX_GRADIENT_CHECKS
-            self._messages.warn_about_mistake(
-                "gradients",
-                "a step has left gradients behind, because it didn't end with an optimizer's step. Gradients"
-                " aren't saved, so a resume would lose them. Accumulate within one iteration of state.steps, or"
-                " pass micro_batch_size to state.loader, and step after every loader.batches_per_step batches",
-                harmless_if="the gradients are zeroed before their next use, as after a skipped update",
-            )
-        return pending
 
     def values(self) -> dict[str, Any]:
         """Return this rank's tensors and other values by key, excluding the state of stateful loaders."""
@@ -430,7 +374,7 @@ class StateContents:
         wait_for_gpus(self.gpus)  # A `state_dict` may also compute tensors.
         if self._peers.size > 1:
             keys = self._divided.update(traversal, has_stepped=self.has_stepped)
-            self._announce_divided_optimizers()
+            self._resizes.announce_divided_optimizers(self._divided.keys)
             if self.stages.first_rank is None:
                 keys = find_differing_keys(
                     traversal,
@@ -448,27 +392,6 @@ class StateContents:
         with self._failing_together():
             return self._capture_traversal(traversal, step, position)
 
-    def _announce_divided_optimizers(self) -> None:
-        framework_loss = _FRAMEWORK_LOSS if self.is_driven else ""
-        for key in sorted(self._divided.keys - self._announced_keys):
-            self._announced_keys.add(key)
-            is_refused = self._messages.is_first_start and "resize" not in self._messages.ignored
-            if can_resize() and not is_refused:
-                Client().announce(StateAction.NEEDS_FIXED_SIZE)
-            elif can_resize():
-                self._messages.refuse_mistake(
-                    "resize",
-                    f"the state of {key} is divided among the ranks, so it can't be resized. Give the run a fixed size"
-                    f"{self._resize_advice}",
-                    harmless_if="the run should keep its present size",
-                )
-            self._messages.warn_once_per_run(
-                f"the state of {key} differs between the ranks, as with distributed Muon, so each rank saves its own"
-                f" part. The training can resume only with {self._peers.size} ranks. This run keeps that size, and"
-                f" a later run needs it as its fixed size{self._resize_advice}{framework_loss}",
-                topic=f"divided {key}",
-            )
-
     @contextlib.contextmanager
     def _failing_together(self) -> Iterator[None]:
         """In a `DrivenState`, turn an error on any rank into `CaptureError`. The block must not use collectives."""
@@ -484,12 +407,11 @@ class StateContents:
 
     def _capture_traversal(self, traversal: EntryTraversal, step: int, position: Any) -> CapturedState:
         """Add the pickled structure to a traversal's tensors. This method uses no collectives."""
-        assert self._inventory is not None
         self._skipped.exclude_unfrozen(traversal)
         if self.has_stepped:
             self.parameter_changes.update(traversal)
         else:
-            _require_no_cycle(traversal.entries | traversal.per_rank)
+            require_no_cycle(traversal.entries | traversal.per_rank)
             chunks = [*traversal.replicated, *traversal.rank_local]
             self._initially_infinite_keys = {chunk.leaf.key for chunk in chunks if first_non_finite([chunk])}
 
@@ -517,7 +439,7 @@ class StateContents:
         try:
             pickled_structure = tree.dumps(structure, self._inventory.definitions)
         except Exception as error:  # A pickler may raise anything.
-            _require_savable(structure.entries | structure.per_rank, self._inventory.definitions)
+            require_savable(structure.entries | structure.per_rank, self._inventory.definitions)
             raise StateError(f"an entry can't be pickled: {error}. Leave that value out of the state dict") from error
 
         return CapturedState(
@@ -551,24 +473,13 @@ class StateContents:
             StateError: A replicated tensor differs between the ranks, or a skipped parameter has changed.
         """
         if self._peers.size > 1:
-            self._check_replicas(capture)
-        self._check_copies(capture.rank_local, step=capture.step)
-        self._skipped.require_unchanged(capture.skipped)
-
-    def _check_replicas(self, capture: CapturedState) -> None:
-        chunks = capture.replicated if self.checks_replicas else []
-        digests = digest_all({chunk.leaf.key: chunk.tensor for chunk in chunks})
-        # With hundreds of ranks, gathering all digests would block training, so compare a summary first.
-        if len(set(self._peers.gather(text_digest(digests)))) == 1:
-            return
-        rank_0_digests, *other_digests = self._peers.gather(digests)
-        for rank, rank_digests in enumerate(other_digests, start=1):
-            mismatches = rank_0_digests.items() ^ rank_digests.items()
-            if mismatches:
+            mismatch = replicas.find_mismatch(capture.replicated if self.checks_replicas else [], self._peers)
+            if mismatch is not None:
                 # A NaN on one rank also causes a mismatch, but a restart can repair that problem.
                 self.require_finite(capture.replicated, step=capture.step, peers=self._peers)
-                key, _ = min(mismatches)
-                raise replica_mismatch_error(key, f"rank 0 and rank {rank}", advice=self.per_rank_advice)
+                raise replicas.replica_mismatch_error(*mismatch, advice=self.per_rank_advice)
+        self._check_copies(capture.rank_local, step=capture.step)
+        self._skipped.require_unchanged(capture.skipped)
 
     def _check_copies(self, chunks: list[Chunk], *, step: int) -> None:
         # Rounding can't explain a difference before the first step.
@@ -577,7 +488,7 @@ class StateContents:
             return
         if self.has_stepped:
             self.require_finite(chunks, step=step, peers=self._peers)
-        rounding_advice = _ROUNDING_ADVICE if self.has_stepped and self.checks_replicas else ""
+        rounding_advice = replicas.ROUNDING_ADVICE if self.has_stepped and self.checks_replicas else ""
         raise StateError(
             f"State would save only one copy of {key}, but some ranks have no equal copy. With tensor parallelism,"
             f" use one seed on all ranks{self.per_rank_advice}{rounding_advice}"
@@ -614,26 +525,11 @@ class StateContents:
 
     def unpickle(self, data: bytes) -> Structure:
         """Unpickle a saved structure. Raise `StateError` if it uses a class that the program doesn't define."""
-        assert self._inventory is not None
         return tree.loads(data, self._inventory.definitions)
 
     def reject_training_in_per_rank(self) -> None:
         """Raise `StateError` if resetting `per_rank` would discard training. All ranks must call this method."""
-        traversal = self._initial_traversal or self._traverse()
-        keys = _trained_keys(traversal.properties, self.per_rank)
-        keys += [
-            key
-            for key, value in traversal.stateful.items()
-            if isinstance(value, torch.optim.Optimizer) and tree.belongs_to(key, self.per_rank)
-        ]
-        keys = self._peers.gather_texts(min(keys, default=None))
-        if keys:
-            raise StateError(
-                f"{keys[0]} in per_rank is a trained parameter or an optimizer, and a resize would reset it. Give the"
-                " run a fixed size, or shard the parameters as DTensors, for example with fully_shard, and move them"
-                " and their optimizer out of per_rank. For a ZeroRedundancyOptimizer, follow the guide 'Resize a"
-                " divided optimizer'"
-            )
+        self._resizes.reject_training_in_per_rank(self._initial_traversal or self._traverse())
 
     def prepare(self, structure: Structure, *, may_reset_per_rank: bool) -> Restoration:
         """Check that a saved state fits the program, and allocate its tensors. All ranks must call this method.
@@ -648,27 +544,8 @@ class StateContents:
         """
         assert self._initial_traversal is not None
         self._check_same_entries(structure)
-
-        if structure.world_size != self._peers.size and structure.divided_optimizers:
-            raise StateError(
-                f"the state of {min(structure.divided_optimizers)} is divided among {structure.world_size} ranks, and"
-                f" there are {self._peers.size} now, so a part of that state would be lost. Continue with a fixed size"
-                f" of {structure.world_size} ranks. To keep only the weights, read them with State.load"
-                f"{self._resize_advice}"
-            )
-
-        if structure.world_size != self._peers.size and structure.per_rank:
-            problem = (
-                f"the state was saved by {structure.world_size} ranks, and there are {self._peers.size} now, so the"
-                f" entries {sorted(structure.per_rank)} of per_rank can't be restored"
-            )
-            # The program may have unfrozen or added a parameter since `reject_training_in_per_rank` was called.
-            has_trained_parameters = bool(_trained_keys(structure.properties, structure.per_rank))
-            if has_trained_parameters or not may_reset_per_rank:
-                raise StateError(f"{problem}. Continue with {structure.world_size} ranks")
-            self._messages.warn(f"{problem}. They keep their initial values, and all other entries are loaded")
-            structure.per_rank = {}
-
+        if structure.world_size != self._peers.size:
+            self._resizes.adapt(structure, may_reset_per_rank=may_reset_per_rank)
         if structure.world_size != self._peers.size and not structure.stages:
             # All ranks have read rank 0's structure, which may have objects that the program creates only on rank 0.
             rank_0_names = self._peers.gather(self.known_names)[0]
@@ -689,25 +566,8 @@ class StateContents:
         return restoration
 
     def _check_same_entries(self, structure: Structure) -> None:
-        """Raise `StateError` unless the saved state and this State agree on `per_rank` and on the stateful objects."""
-        assert self._inventory is not None
-        newly_per_rank = structure.entries.keys() & self.per_rank.keys()
-        no_longer_per_rank = structure.per_rank.keys() - self.per_rank.keys()
-        moved_names = newly_per_rank | no_longer_per_rank
-        if moved_names:
-            name = min(moved_names)
-            change = "moved to" if name in newly_per_rank else "removed from"
-            raise StateError(f"the entry {name!r} has been {change} per_rank since the state was saved")
-
-        expected_keys = {key for key in structure.object_keys if tree.belongs_to(key, self.known_names)}
-        missing_keys = expected_keys - self._inventory.required_object_keys
-        if missing_keys:
-            raise StateError(
-                f"the saved state has the object {min(missing_keys)}, but this State doesn't. Add it to State(...)"
-            )
-        added_keys = self._inventory.required_object_keys - structure.object_keys
-        if added_keys:
-            raise StateError(f"this State has the object {min(added_keys)}, but the saved state doesn't")
+        object_keys = self._inventory.required_object_keys
+        require_same_entries(structure, per_rank=self.per_rank, known_names=self.known_names, object_keys=object_keys)
 
     def apply(self, structure: Structure, restoration: Restoration, *, is_restart: bool) -> None:
         """Restore the entries, and warn if the result differs from the saved state. All ranks must call this method.
@@ -727,7 +587,7 @@ class StateContents:
         self._messages.is_first_start = False
         self.parameter_changes.load(structure)
         self._divided.keys |= structure.divided_optimizers
-        self._announce_divided_optimizers()
+        self._resizes.announce_divided_optimizers(self._divided.keys)
         restoration.apply(self.entries, self.per_rank)
         self.loaders.states = restoration.loader_states
         self.saved_at = structure.saved_at
@@ -756,13 +616,6 @@ class StateContents:
                 return
 
 
-def replica_mismatch_error(key: str, ranks: str, *, advice: str) -> StateError:
-    return StateError(
-        f"{key} differs between {ranks}, but State would save only one of them. Synchronize the tensor, as DDP does"
-        f" for parameters{advice}{_ROUNDING_ADVICE}"
-    )
-
-
 def _models(traversal: EntryTraversal, names: Collection[str]) -> dict[str, torch.nn.Module]:
     pairs = traversal.stateful.items()
     return {key: value for key, value in pairs if isinstance(value, torch.nn.Module) and tree.belongs_to(key, names)}
@@ -772,41 +625,3 @@ def _is_unlike_options(value: Any) -> bool:
     """Return whether an entry is one from which a program can hardly take a module's settings unnoticed."""
     is_training_object = objects.is_optimizer(value) or objects.as_scheduler(value) is not None
     return is_training_object or isinstance(value, torch.nn.Module | torch.amp.GradScaler) or tree.is_immutable(value)
-
-
-def _require_savable(nodes: Mapping[str, Any], definitions: Definitions) -> None:
-    """Raise `StateError` for the first entry that a checkpoint couldn't hold."""
-    _require_no_cycle(nodes)
-    for name, node in nodes.items():
-        try:
-            with tree.refusing_deep_nesting(name):
-                tree.dumps(node, definitions)
-        except StateError:
-            raise
-        except Exception as error:  # A pickler may raise anything.
-            raise StateError(
-                f"the entry {name!r} can't be pickled: {error}. Leave that value out of the state dict"
-            ) from error
-
-
-def _require_no_cycle(nodes: Mapping[str, Any]) -> None:
-    """Refuse objects whose state dicts contain each other. They can be pickled, but a checkpoint can't name them."""
-    for name, node in nodes.items():
-        with tree.refusing_deep_nesting(name):
-            tree.leaves({name: node})
-
-
-def _trained_keys(properties: Mapping[Property, str], names: Collection[str]) -> list[str]:
-    """Return the keys of the tensors that require gradients, within the entries with the given names."""
-    return [
-        property_id.key
-        for property_id, value in properties.items()
-        if property_id.name == "requires_grad" and value == "True" and tree.belongs_to(property_id.key, names)
-    ]
-
-
-def _parameters_of(owner: Any) -> list[torch.Tensor]:
-    """Return the parameters of a module or an optimizer. The owner is None if it has been freed."""
-    if isinstance(owner, torch.nn.Module):
-        return list(owner.parameters())
-    return [parameter for group in getattr(owner, "param_groups", ()) for parameter in group["params"]]

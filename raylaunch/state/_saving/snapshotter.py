@@ -20,6 +20,7 @@ from collections import deque
 from typing import NamedTuple
 
 from raylaunch._client import NOT_SAVED, CostMeter
+from raylaunch.state._checks.entries.replicas import replica_mismatch_error
 from raylaunch.state._entries.captured import CapturedState
 from raylaunch.state._entries.tensors import Chunk, digest
 from raylaunch.state._format import Position
@@ -27,7 +28,7 @@ from raylaunch.state._run.messages import Messages
 from raylaunch.state._run.peers import PeerGroup
 from raylaunch.state._run.run_link import raise_not_finite
 from raylaunch.state._saving.capturer import Capturer
-from raylaunch.state._saving.contents import StateContents, replica_mismatch_error
+from raylaunch.state._saving.contents import StateContents
 from raylaunch.state._saving.due import Poll
 from raylaunch.state._saving.job import BackgroundJob
 from raylaunch.state._saving.pacing import generation_age, pause_after_mirror, snapshot_interval

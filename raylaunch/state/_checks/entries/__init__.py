@@ -2,11 +2,14 @@
 
 The package has these modules:
 
+    restorable.py  refuses entries that can't be pickled, or that aren't those of the saved state
     parameters.py  restores the loop's changes of `requires_grad`, and checks ties, shapes and dtypes
     classes.py     notices a state dict that is loaded into an object of another class
     outline.py     notices that the first epoch's prologue changes the structure of an entry
     frozen.py      verifies the parameters that `skip_frozen` omits
+    replicas.py    finds the trained tensors that differ between the ranks
     differing.py   finds the untrained tensors that differ between the ranks
     divided.py     finds the optimizers that divide their state among the ranks
+    resizes.py     refuses a resize that would lose the state of single ranks
     stages.py      checks the stages of a pipeline
 """

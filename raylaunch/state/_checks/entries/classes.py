@@ -1,7 +1,7 @@
 """Notices that a state dict is loaded into an object of another class than the one that has returned it.
 
-If the user has edited the program, `hyperparameters.py` decides. If the saved loop has switched to another optimizer or
-scheduler, the set-up has built the earlier class, which would continue the training by another rule.
+If the user has edited the program, `_checks/experiment/hyperparameters.py` decides. If the saved loop has switched to
+another optimizer or scheduler, the set-up has built the earlier class, which would train by another rule.
 
 That is known at the switch, so the loop is refused there. The exceptions are an object that the epoch's prologue has
 assigned, which a resume assigns again, and an object that the set-up has built with knowledge of the saved progress.

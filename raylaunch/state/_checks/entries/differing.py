@@ -1,7 +1,7 @@
 """Finds the untrained tensors that differ between the ranks, such as a moving average that only rank 0 updates.
 
-`contents.py` compares the ranks at each save. A tensor that differs is saved like a module's buffer: each rank saves
-its own copy, and at another world size all ranks load rank 0's copy. Equal tensors are saved only once.
+`_saving/contents.py` compares the ranks at each save. A tensor that differs is saved like a module's buffer: each rank
+saves its own copy, and at another world size all ranks load rank 0's copy. Equal tensors are saved only once.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from raylaunch.state._entries.capture import EntryTraversal, rank_key
 from raylaunch.state._entries.tensors import digest_all
 from raylaunch.state._run.peers import PeerGroup
 
-#: Replaces the digest of a tensor that all ranks must have. The `Saver` compares the values of trained tensors.
+#: Replaces the digest of a tensor that all ranks must have. `replicas.py` compares the values of trained tensors.
 _REQUIRED = -1
 
 

@@ -6,10 +6,55 @@ module watches one such gradient until it is zeroed, or until an optimizer uses 
 
 from __future__ import annotations
 
-from torch import Tensor
+import weakref
+
+from torch import Tensor, nn
+from torch.amp import GradScaler
 from torch.optim import Optimizer
 
 from raylaunch.state._entries.tensors import local_shard
+from raylaunch.state._run.messages import Messages
+
+#: The number of steps in which a process reads the gradients. Reading waits for the GPU, and under a CUDA graph every
+#: step seems to lack an update, because the optimizer's hooks don't run.
+MAX_GRADIENT_CHECKS = 3
+
+
+class PendingGradients:
+    """Finds the parameters of the entries that have gradients at the end of a step."""
+
+    def __init__(self, *, rank: int, messages: Messages) -> None:
+        self._rank = rank
+        self._messages = messages
+        self._check_count = 0
+
+    def register(self, stateful_objects: list[object]) -> None:
+        """Record all stateful objects of the entries. Call this method before `warn`."""
+        self._has_scaler = any(isinstance(value, GradScaler) and value.is_enabled() for value in stateful_objects)
+        self._parameter_owners = [
+            weakref.ref(value) for value in stateful_objects if isinstance(value, nn.Module | Optimizer)
+        ]
+
+    def warn(self) -> list[Tensor]:
+        """After a step without an update, warn once if parameters have gradients, and return these parameters."""
+        # A scaler skips the optimizer's step if gradients overflow.
+        if self._has_scaler or self._rank > 0 or self._check_count == MAX_GRADIENT_CHECKS:
+            return []
+        parameters = {parameter for reference in self._parameter_owners for parameter in _parameters_of(reference())}
+        gradients = [(parameter, parameter.grad) for parameter in parameters if parameter.grad is not None]
+        if gradients:  # A program may begin with many steps that only collect data.
+            self._check_count += 1
+        pending = [parameter for parameter, gradient in gradients if local_shard(gradient).any()]
+        if pending:
+            self._check_count = MAX_GRADIENT_CHECKS
+            self._messages.warn_about_mistake(
+                "gradients",
+                "a step has left gradients behind, because it didn't end with an optimizer's step. Gradients"
+                " aren't saved, so a resume would lose them. Accumulate within one iteration of state.steps, or"
+                " pass micro_batch_size to state.loader, and step after every loader.batches_per_step batches",
+                harmless_if="the gradients are zeroed before their next use, as after a skipped update",
+            )
+        return pending
 
 
 class LeftGradient:
@@ -42,3 +87,10 @@ class LeftGradient:
     def close(self) -> None:
         self._hook.remove()
         self._gradient = None
+
+
+def _parameters_of(owner: object) -> list[Tensor]:
+    """Return the parameters of a module or an optimizer. The owner is None if it has been freed."""
+    if isinstance(owner, nn.Module):
+        return list(owner.parameters())
+    return [parameter for group in getattr(owner, "param_groups", ()) for parameter in group["params"]]

@@ -1,7 +1,8 @@
 """Refuses a loop whose steps take another number of global batches after a resize.
 
 A program may take several global batches from `endless()` in a step, and may vary that number on purpose. So a change
-is refused only if the number has been constant until the world size changed.
+is refused only if the number has been constant until the world size changed. The rule has one false refusal: a
+batch ramp whose first change falls on the first step after a resize looks the same as this mistake.
 """
 
 from __future__ import annotations

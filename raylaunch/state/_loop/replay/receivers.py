@@ -1,8 +1,8 @@
 """Decides which objects receive the saved values when the replay of a prologue is undone.
 
 An object that the replay has left in its place is restored in place. An object that the replay has put somewhere
-stands for the first attempt's object, so it receives the value from where that object was at the save. If the steps
-had replaced that object, it stays untouched, and the entry gets a new object.
+corresponds to the first attempt's object, so it receives the value from where that object was at the save. If the
+steps had replaced that object, it stays untouched, and the entry gets a new object.
 """
 
 from __future__ import annotations
