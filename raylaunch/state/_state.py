@@ -217,7 +217,7 @@ class State:
         # Fail early if a state dict can't be pickled. A `DrivenState` instead warns at its first save.
         local_chunks = []
         with contextlib.suppress(CaptureError):
-            local_chunks = self._contents.capture(step=0, position=None).rank_local
+            local_chunks = self._contents.capture(step=0, position=Position()).rank_local
         if can_resize():
             self._contents.reject_training_in_per_rank()
             if per_rank:

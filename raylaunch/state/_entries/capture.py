@@ -41,7 +41,7 @@ from raylaunch.state._entries.tensors import (
     local_shard,
     memory_key,
 )
-from raylaunch.state._format import Leaf, Property, SavedContainer, SavedObject, SavedValue
+from raylaunch.state._format import Leaf, Node, Property, SavedContainer, SavedObject, SavedValue, Verbatim
 
 
 @dataclass(frozen=True)
@@ -71,7 +71,7 @@ class InitialInventory:
         # could inherit the origin of a freed tensor. If the freed tensor was a view, restoring would write into that
         # view and corrupt its base tensor. Lists and dicts don't support weak references, but a mix-up is harmless for
         # them: the contents are restored into a container that the program no longer uses.
-        self._references: dict[str, weakref.ref[Any]] = {}
+        self._references: dict[str, weakref.ref[object]] = {}
 
     def add(self, traversal: EntryTraversal, names: Collection[str]) -> None:
         self.stateful_keys |= {key for key in traversal.stateful if tree.belongs_to(key, names)}
@@ -132,8 +132,8 @@ class EntryTraversal:
         self._read_loader = read_loader
 
         #: The trees of the entries, by name.
-        self.entries: dict[str, Any] = {}
-        self.per_rank: dict[str, Any] = {}
+        self.entries: dict[str, Node] = {}
+        self.per_rank: dict[str, Node] = {}
         #: The tensors that are equal on all ranks.
         self.replicated: list[Chunk] = []
         #: The tensors that may differ between the ranks: shards, module buffers, and the tensors in `per_rank`.
@@ -143,7 +143,7 @@ class EntryTraversal:
         #: The objects that have a state dict, by key.
         self.stateful: dict[str, Any] = {}
         #: The objects that can be restored in place, by key.
-        self.mutable: dict[str, Any] = {}
+        self.mutable: dict[str, object] = {}
         #: The keys of the stateful objects that aren't part of another object's state dict.
         self.required_object_keys: set[str] = set()
         #: The keys in the state dict of each module.
@@ -159,10 +159,10 @@ class EntryTraversal:
         #: See `Structure.properties`.
         self.properties: dict[Property, str] = {}
         #: The classes and functions in the entries that can't be imported.
-        self.definitions: dict[tuple[str, str], Any] = {}
+        self.definitions: dict[tuple[str, str], object] = {}
 
         #: Maps the id of each visited object to the object and its tree node. The reference prevents reuse of the id.
-        self._visited: dict[int, tuple[Any, Any]] = {}
+        self._visited: dict[int, tuple[object, Node]] = {}
         #: The ids of the objects on the current path, for detecting cycles.
         self._visiting: set[int] = set()
         #: Maps the address and layout of each stored tensor to the key under which it is stored.
@@ -171,12 +171,12 @@ class EntryTraversal:
         #: Without an inventory, an object's origin is the first key under which this traversal finds it.
         self._first_keys: dict[int, str] = {}
         self._optimizers: list[tuple[Optimizer, SavedObject]] = []
-        self._checked_definitions: set[Any] = set()
-        self._deferred_state_dicts: list[tuple[SavedObject, Any, VisitScope]] = []
+        self._checked_definitions: set[object] = set()
+        self._deferred_state_dicts: list[tuple[SavedObject, object, VisitScope]] = []
         #: The parameters inside other stateful objects, whose state dicts detach them, by memory key.
         self._wrapped_parameters: dict[Hashable, nn.Parameter] = {}
 
-    def visit_entries(self, entries: Mapping[str, Any], per_rank: Mapping[str, Any]) -> None:
+    def visit_entries(self, entries: tree.Entries, per_rank: tree.Entries) -> None:
         """Visit all entries. Raise `StateError` for a value that can't be restored exactly."""
         # A tensor that occurs twice is stored only at its first occurrence. Visit the modules first, so that their
         # tensors are stored under the module's keys and are recognized as parameters or buffers.
@@ -205,7 +205,7 @@ class EntryTraversal:
                 " again. Leave the object in the State, and record in another entry that it is no longer used"
             )
 
-    def _visit_group(self, entries: Mapping[str, Any], scope: VisitScope) -> dict[str, Any]:
+    def _visit_group(self, entries: tree.Entries, scope: VisitScope) -> dict[str, Node]:
         """Return the trees of the shared entries, or those of the per-rank entries."""
         nodes = {}
         for name, value in entries.items():
@@ -214,10 +214,10 @@ class EntryTraversal:
         self._visit_state_dicts()
         return nodes
 
-    def _visit(self, key: str, value: Any, scope: VisitScope) -> Any:
+    def _visit(self, key: str, value: Any, scope: VisitScope) -> Node:
         """Return the tree node for a value. An object that occurs several times has a single node."""
         if type(value) in tree.SCALAR_TYPES:
-            return value
+            return Verbatim(value)
         if isinstance(value, torch.Tensor):
             return self._visit_tensor(key, value, scope)
 
@@ -235,7 +235,7 @@ class EntryTraversal:
                 self.required_object_keys.add(key)
         return node
 
-    def _visit_new(self, key: str, value: Any, scope: VisitScope) -> Any:
+    def _visit_new(self, key: str, value: Any, scope: VisitScope) -> Node:
         if type(value) in tree.BUILTIN_CONTAINERS:
             return self._visit_container(key, value, scope)
         if objects.is_stateful(value):
@@ -245,7 +245,7 @@ class EntryTraversal:
         if scope.in_state_dict:
             if self._inventory is None and tree.is_immutable(value):
                 self._check_definition(key, type(value))
-            return value
+            return Verbatim(value)
         if type(value) is set or is_array(value) or is_random_generator(value):
             if type(value) is set:
                 for item in value:
@@ -253,7 +253,7 @@ class EntryTraversal:
             self.mutable[key] = value
             return SavedValue(copy=value, origin=self._origin_of(key, value))
         self._check_immutable(key, value)
-        return value
+        return Verbatim(value)
 
     def _visit_container(self, key: str, container: Any, scope: VisitScope) -> SavedContainer:
         origin = None
@@ -276,7 +276,7 @@ class EntryTraversal:
         attributes = {name: self._visit(f"{key}.{name}", item, scope) for name, item in attributes.items()}
         initial_names = self._inventory.attribute_names.get(origin) if self._inventory else None
 
-        option: Any = None
+        option: int | Callable[[], object] | None = None
         if isinstance(container, collections.deque):
             option = container.maxlen
         elif isinstance(container, collections.defaultdict):
@@ -294,11 +294,11 @@ class EntryTraversal:
 
     # -- objects with a state dict -----------------------------------------------------------------------------------
 
-    def _visit_stateful(self, key: str, value: Any, scope: VisitScope) -> Any:
+    def _visit_stateful(self, key: str, value: Any, scope: VisitScope) -> Node:
         """Build the tree node for a stateful object. Except for modules, its state dict is visited later."""
         if self._inventory is not None and key not in self._inventory.stateful_keys:
             if scope.in_state_dict:
-                return value
+                return Verbatim(value)
             raise new_object_error(key, value)
 
         if not scope.in_state_dict:
@@ -323,7 +323,7 @@ class EntryTraversal:
 
         is_optimizer = isinstance(value, Optimizer) and not objects.is_zero_optimizer(value)
         inner_scope = replace(scope, in_state_dict=True, in_optimizer=is_optimizer)
-        node = SavedObject(key=key, state=None)
+        node = SavedObject(key=key, state=Verbatim(None))
         self._deferred_state_dicts.append((node, value, inner_scope))
         if is_optimizer:
             self._optimizers.append((value, node))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import Any
 
 import torch
 
@@ -70,7 +69,7 @@ class CapturedState:
         replicated = [chunk._replace(tensor=empty_tensor) for chunk in self.replicated]
         return replace(self, replicated=replicated, rank_local=[], skipped={})
 
-    def flat_entries(self, rank: int) -> Iterator[tuple[str, tree.KeyPath, Any]]:
+    def flat_entries(self, rank: int) -> Iterator[tuple[str, tree.KeyPath, object]]:
         """Yield the key, the path and the value of each item that a rank lists for readers that use plain DCP.
 
         Rank 0 lists its entries, and the first rank of each later stage adds the tensors of its modules. A `Leaf`

@@ -14,12 +14,13 @@ import pickle
 import random
 import sys
 from collections.abc import Iterator
-from typing import Any
 
 import torch
 
+from raylaunch.state._format import GeneratorStates
 
-def get_generator_states(*, cuda: bool = True) -> dict[str, Any]:
+
+def get_generator_states(*, cuda: bool = True) -> GeneratorStates:
     """Return the states of the global generators. numpy and CUDA are included only if they are already in use."""
     states = {"python": random.getstate(), "torch": _to_bytes(torch.get_rng_state())}
     if "numpy.random" in sys.modules:
@@ -29,7 +30,7 @@ def get_generator_states(*, cuda: bool = True) -> dict[str, Any]:
     return states
 
 
-def set_generator_states(states: dict[str, Any]) -> None:
+def set_generator_states(states: GeneratorStates) -> None:
     random.setstate(states["python"])
     torch.set_rng_state(_to_tensor(states["torch"]))
     if "numpy" in states:

@@ -9,7 +9,7 @@ The loaders of litdata and Mosaic have one position for all ranks, so they are o
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from typing import Any
 
 import torch
@@ -85,8 +85,8 @@ class StatefulLoaders:
 
 
 def move_global_loaders(
-    entries: Mapping[str, Any], per_rank: Mapping[str, Any], messages: Messages
-) -> tuple[dict[str, Any], dict[str, Any]]:
+    entries: tree.Entries, per_rank: tree.Entries, messages: Messages
+) -> tuple[tree.Entries, tree.Entries]:
     """Return `entries` and `per_rank` with the loaders of litdata and Mosaic in `entries`, which survive a resize."""
     loaders = {name: value for name, value in per_rank.items() if objects.is_global_loader(value)}
     if loaders:

@@ -23,8 +23,8 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._entries.tensors import PLAIN_TYPES, is_sharded
-from raylaunch.state._entries.tree import UNNAMED_PARAMETER, attributes_of, is_immutable
-from raylaunch.state._format import Leaf, SavedContainer, SavedObject
+from raylaunch.state._entries.tree import UNNAMED_PARAMETER, attributes_of, is_immutable, named_items
+from raylaunch.state._format import Leaf, Node, SavedObject
 
 if TYPE_CHECKING:
     from torch.distributed.optim import ZeroRedundancyOptimizer
@@ -222,17 +222,10 @@ def load_zero_optimizer(optimizer: ZeroRedundancyOptimizer, state: Mapping[str, 
         group.update(saved)
 
 
-def parameter_states(saved: SavedObject) -> dict[Any, Any]:
+def parameter_states(saved: SavedObject) -> dict[Any, Node]:
     """Return an optimizer's saved per-parameter states by index, or an empty dict if its format is non-standard."""
-    if not isinstance(saved.state, SavedContainer):
-        return {}
-    state_dict = saved.state.items
-    if not isinstance(state_dict, dict) or "param_groups" not in state_dict:
-        return {}
-    states = state_dict.get("state")
-    if not isinstance(states, SavedContainer) or not isinstance(states.items, dict):
-        return {}
-    return states.items
+    state_dict = named_items(saved.state)
+    return named_items(state_dict.get("state")) if "param_groups" in state_dict else {}
 
 
 def align_parameters(saved: SavedObject, current_groups: list[list[Leaf]]) -> None:
@@ -259,8 +252,8 @@ def align_parameters(saved: SavedObject, current_groups: list[list[Leaf]]) -> No
         saved_indices += [len(saved_indices) + position for position in order]
         if order != sorted(order):
             saved_group[:] = [saved_group[position] for position in order]
-            group_node = saved.state.items["param_groups"].items[group_index]
-            names = group_node.items.get("param_names")
+            groups: Any = named_items(saved.state)["param_groups"]
+            names = groups.items[group_index].items.get("param_names")
             if names is not None:
                 names.items = [names.items[position] for position in order]
 

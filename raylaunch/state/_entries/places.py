@@ -12,7 +12,7 @@ import itertools
 import types
 import weakref
 from collections import deque
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Hashable, Iterator
 from typing import Any
 
 import torch
@@ -33,7 +33,7 @@ _MODULE_INTERNALS = frozenset(vars(nn.Module()))
 _SAVING_METHODS = ("state_dict", "_save_to_state_dict", "get_extra_state")
 
 
-def find_places(entries: Mapping[str, Any]) -> dict[str, Place]:
+def find_places(entries: tree.Entries) -> dict[str, Place]:
     """Return the places of all that can be restored in place, by name, with the shallow ones first."""
     places = {}
     for name, entry in entries.items():

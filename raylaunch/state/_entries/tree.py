@@ -1,7 +1,7 @@
 """The saved form of a State's entries: a tree that contains everything except the values of the tensors.
 
 `capture.py` builds the tree, and `restore.py` applies it to the program's objects. Immutable values appear in the tree
-unchanged. Other values are represented by four kinds of nodes:
+unchanged. Other values are represented by four kinds of `Node`:
 
 - A `Leaf` represents a tensor.
 - A `SavedContainer` represents a container, a dataclass or another plain object.
@@ -40,6 +40,7 @@ from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._format import (
     Definitions,
     Leaf,
+    Node,
     SavedContainer,
     SavedObject,
     SavedValue,
@@ -69,6 +70,10 @@ _IMMUTABLE_TYPES = (
 UNNAMED_PARAMETER = ""
 #: The location of a value in nested containers. As in DCP, an int indexes a list, and a string indexes a dict.
 KeyPath = tuple[str | int, ...]
+#: The program's objects, by the names of their entries.
+Entries = Mapping[str, object]
+#: The items of a container: a dict for a mapping, and a list for a sequence.
+Items = dict[Any, Any] | list[Any]
 
 
 def is_immutable(value: Any) -> bool:
@@ -83,7 +88,7 @@ def are_scalars(items: Iterable[object]) -> bool:
     return SCALAR_TYPES.issuperset(map(type, items))
 
 
-def without_scalars(items: dict[Any, Any] | list[Any]) -> Iterable[tuple[Any, Any]]:
+def without_scalars(items: Items) -> Iterable[tuple[Any, Any]]:
     """Return the key or the index, and the value, of each item that isn't a scalar."""
     if are_scalars(items.values() if isinstance(items, dict) else items):
         return ()
@@ -98,7 +103,7 @@ def is_container(value: Any) -> bool:
     return dataclasses.is_dataclass(value) and not isinstance(value, type)
 
 
-def items_of(container: Any) -> dict[Any, Any] | list[Any]:
+def items_of(container: Any) -> Items:
     """Return a shallow copy of the items of a container. The methods of a subclass are bypassed."""
     if isinstance(container, dict):
         return dict(dict_base(container).items(container))
@@ -144,13 +149,18 @@ def dict_base(container: dict[Any, Any]) -> Any:
     return collections.OrderedDict if isinstance(container, collections.OrderedDict) else dict
 
 
-def children(node: SavedContainer) -> Iterator[tuple[Any, Any]]:
+def children(node: SavedContainer) -> Iterator[tuple[Any, Node]]:
     """Yield the name and the value of each item and each attribute of a saved container."""
     if isinstance(node.items, dict):
         yield from node.items.items()
     else:
         yield from enumerate(node.items)
     yield from node.attributes.items()
+
+
+def named_items(node: Node | None) -> dict[Any, Node]:
+    """Return the items of a saved dict themselves, or an empty dict for any other node."""
+    return node.items if isinstance(node, SavedContainer) and isinstance(node.items, dict) else {}
 
 
 def belongs_to(key: str, names: Iterable[str]) -> bool:
@@ -176,17 +186,17 @@ def refusing_deep_nesting(key: str) -> Iterator[None]:
         ) from None
 
 
-def leaves(entries: Mapping[str, Any]) -> list[Leaf]:
+def leaves(entries: Mapping[str, Node]) -> list[Leaf]:
     return [value for _, value in flatten(entries) if isinstance(value, Leaf)]
 
 
-def flatten(entries: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+def flatten(entries: Mapping[str, Node]) -> Iterator[tuple[str, object]]:
     """Yield `(key, value)` for each leaf and each non-tensor value, with the dotted keys that DCP would use."""
     for name, node in entries.items():
         yield from _flatten(name, node)
 
 
-def _flatten(key: str, node: Any) -> Iterator[tuple[str, Any]]:
+def _flatten(key: str, node: Node) -> Iterator[tuple[str, object]]:
     if isinstance(node, SavedObject):
         yield from _flatten(key, node.state)
     elif isinstance(node, SavedContainer) and not _is_plain_sequence(node):
@@ -198,7 +208,7 @@ def _flatten(key: str, node: Any) -> Iterator[tuple[str, Any]]:
         yield key, _to_plain_value(node)
 
 
-def key_paths(path: KeyPath, node: Any) -> Iterator[KeyPath]:
+def key_paths(path: KeyPath, node: Node) -> Iterator[KeyPath]:
     """Yield the path of each value that `flatten` yields for a node, in the same order."""
     if isinstance(node, SavedObject):
         yield from key_paths(path, node.state)
@@ -221,7 +231,7 @@ def _is_plain_sequence(node: SavedContainer) -> bool:
     return all(isinstance(item, SavedContainer) and _is_plain_sequence(item) for item in nested)
 
 
-def _to_plain_value(node: Any) -> Any:
+def _to_plain_value(node: Node) -> object:
     """Convert a `SavedValue` or a saved sequence to an ordinary value. Return any other node unchanged."""
     if isinstance(node, SavedValue):
         return node.copy
@@ -245,7 +255,7 @@ def is_importable(definition: Any) -> bool:
     return False
 
 
-def dumps(structure: Any, known: Definitions) -> bytes:
+def dumps(structure: Structure | Node, known: Definitions) -> bytes:
     """Pickle a structure or a node. `known` contains the non-importable definitions that the initial entries used."""
 
     class StructurePickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -277,7 +287,7 @@ class Placeholder:
         pass
 
 
-def contains_placeholder(node: Any) -> bool:
+def contains_placeholder(node: object) -> bool:
     """Return whether a tree from `loads_without_definitions` lacks a definition."""
     if isinstance(node, SavedObject):
         return contains_placeholder(node.state)

@@ -32,7 +32,7 @@ _ATTRIBUTE_DEPTH = 5
 _ATTRIBUTE_LENGTH = 32
 
 #: The items and the attributes of an object.
-Parts = tuple[dict[Any, Any] | list[Any], Mapping[str, Any]]
+Parts = tuple[tree.Items, Mapping[str, object]]
 NO_PARTS: Parts = ([], {})
 
 
@@ -85,9 +85,7 @@ class Place:
             owner[self.selector] = value
 
 
-def walk(
-    roots: dict[str, Any] | list[Any], parts_of: Callable[[Place], Parts], *, shallow_first: bool = False
-) -> Iterator[Place]:
+def walk(roots: tree.Items, parts_of: Callable[[Place], Parts], *, shallow_first: bool = False) -> Iterator[Place]:
     """Yield the roots and their nested parts. By default, an object's parts come right after that object.
 
     `parts_of` must end each cycle, as `once` does. It is called only when the caller needs the parts of a place.

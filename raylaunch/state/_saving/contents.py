@@ -1,6 +1,6 @@
 """Owns the entries of a `State` on one rank, captures and restores them, and checks both operations.
 
-`saver.py` decides when to save or restore, and calls this module to do it. The rule here is that either an entry is
+`capturer.py` and `restorer.py` call this module to save and to restore. The rule here is that either an entry is
 restored exactly and in place, or the user is told that this is impossible. Problems that can be detected in advance are
 reported by the first save, so that the user doesn't discover them only after a failure.
 
@@ -19,7 +19,7 @@ import contextlib
 import functools
 import gc
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -52,7 +52,7 @@ from raylaunch.state._entries.tensors import (
     first_non_finite,
     local_shard,
 )
-from raylaunch.state._format import NO_LOOP, Leaf, Structure
+from raylaunch.state._format import NO_LOOP, Leaf, Position, Structure
 from raylaunch.state._run.messages import Messages, summarize
 from raylaunch.state._run.peers import PeerGroup
 from raylaunch.state._run.run_link import raise_not_finite
@@ -83,7 +83,7 @@ class _LoadedState:
     #: The loaded tensors of the entries that the program may still add, by storage key.
     tensors: dict[str, torch.Tensor]
     #: See `Restoration.keys_by_memory`.
-    keys_by_memory: dict[Any, str]
+    keys_by_memory: dict[Hashable, str]
     #: Whether an earlier generation of this run has saved the state.
     is_restart: bool
 
@@ -98,9 +98,9 @@ class StateContents:
     @garbage_collector_paused()
     def __init__(
         self,
-        entries: Mapping[str, Any],
+        entries: tree.Entries,
         *,
-        per_rank: Mapping[str, Any],
+        per_rank: tree.Entries,
         skip_frozen: Collection[str],
         peers: PeerGroup,
         messages: Messages,
@@ -128,7 +128,7 @@ class StateContents:
         self.before_capture: list[Callable[[PeerGroup], None]] = []
         #: Whether this process has finished a step. Until then, the program may still be setting up its objects.
         self.has_stepped = False
-        #: The last step after which the trained tensors are known to have been finite. The `Saver` updates it.
+        #: The last step after which the trained tensors are known to have been finite. Each save updates it.
         self.finite_step = 0
         #: The keys of the trained tensors that weren't finite before this process took its first step.
         self._initially_infinite_keys: set[str] = set()
@@ -138,7 +138,7 @@ class StateContents:
         self._model_rows: Table = {}
         self._packed_model_rows = ""
         self.epoch_objects = EpochObjects()
-        #: After a resume within an epoch, the `Saver` sets a function that reads tensors of the loaded state again.
+        #: After a resume within an epoch, `restorer.py` sets a function that reads tensors of the loaded state again.
         self.read_again: Callable[[dict[str, torch.Tensor]], None] | None = None
         #: The checksums of the tensors that `read_again` would give, by key.
         self.loaded_checksums: dict[str, int] = {}
@@ -364,7 +364,7 @@ class StateContents:
     # -- saving ------------------------------------------------------------------------------------------------------
 
     @garbage_collector_paused()
-    def capture(self, step: int, position: Any) -> CapturedState:
+    def capture(self, step: int, position: Position) -> CapturedState:
         """Return the current state, or raise `StateError` if it can't be saved. All ranks must call this method."""
         wait_for_gpus(self.gpus)  # A `state_dict` may read tensors.
         for function in self.before_capture:
@@ -405,7 +405,7 @@ class StateContents:
         if self.is_driven and self._peers.is_true_on_any_rank(problem is not None):
             self._peers.raise_on_all_ranks(CaptureError, problem)
 
-    def _capture_traversal(self, traversal: EntryTraversal, step: int, position: Any) -> CapturedState:
+    def _capture_traversal(self, traversal: EntryTraversal, step: int, position: Position) -> CapturedState:
         """Add the pickled structure to a traversal's tensors. This method uses no collectives."""
         self._skipped.exclude_unfrozen(traversal)
         if self.has_stepped:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -73,7 +73,8 @@ def _restore(store: CheckpointStore, checkpoint: CheckpointId, entries: dict[str
         is_divided = bool(later_stages) or isinstance(nodes[0], SavedContainer)
         has_only_modules = bool(parts) and all(_is_module(part, structure) for part in parts)
         if isinstance(value, nn.Module) and is_divided and has_only_modules:
-            structure.entries[name] = _join(parts, key=traversal.entries[name].key, structure=structure, fill=fill)
+            key = cast("SavedObject", traversal.entries[name]).key
+            structure.entries[name] = _join(parts, key=key, structure=structure, fill=fill)
             structure.object_keys |= {name}
         elif later_stages and isinstance(nodes[0], (SavedObject, SavedContainer)):
             raise StateError(
@@ -110,7 +111,7 @@ def _join(parts: list[SavedObject], key: str, structure: Structure, fill: Fill) 
     """Return a saved module with the layers of all parts, and describe these layers in the structure under `key`."""
     items: dict[str, Any] = {}
     for part in parts:
-        for name, item in part.state.items.items():
+        for name, item in tree.named_items(part.state).items():
             if isinstance(item, Leaf):
                 _require_equal_copies(items.get(name, item), item, name=name, fill=fill)
                 items[name] = item._replace(origin=f"{key}.{name}")
@@ -128,7 +129,7 @@ def _join(parts: list[SavedObject], key: str, structure: Structure, fill: Fill) 
             for fact, value in structure.properties.items()
             if fact.key.startswith(prefix)
         }
-    return SavedObject(key=key, state=replace(parts[0].state, items=items))
+    return SavedObject(key=key, state=replace(cast("SavedContainer", parts[0].state), items=items))
 
 
 def _require_equal_copies(first: Leaf, second: Leaf, *, name: str, fill: Fill) -> None:

@@ -42,7 +42,7 @@ class ClassCheck:
         #: The classes of the objects that the current epoch's prologue has assigned.
         self.rebuilt: dict[str, type] = {}
 
-    def register(self, entries: dict[str, Any], names: Collection[str]) -> None:
+    def register(self, entries: tree.Entries, names: Collection[str]) -> None:
         if self._refuses_switches and not self.has_shown_progress:
             self.built |= {name: type(entries[name]) for name in names if isinstance(entries[name], _SWITCHABLE)}
 
@@ -62,7 +62,7 @@ class ClassCheck:
                 refusal = f"{problem}, because the loop has replaced it. {_advice(saved_class)}"
                 self._switches.append((weakref.ref(value), refusal))
 
-    def refuse_switches(self, entries: list[dict[str, Any]]) -> None:
+    def refuse_switches(self, entries: list[dict[str, object]]) -> None:
         """Refuse a switch of the saved loop at once, because nothing sound could be saved. Record one of this loop."""
         while self._switches:
             reference, refusal = self._switches.pop()

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Any
 
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._entries import tree
-from raylaunch.state._format import Definitions, Structure
+from raylaunch.state._format import Definitions, Node, Structure
 
 
-def require_savable(nodes: Mapping[str, Any], definitions: Definitions) -> None:
+def require_savable(nodes: Mapping[str, Node], definitions: Definitions) -> None:
     """Raise `StateError` for the first entry that a checkpoint couldn't hold."""
     require_no_cycle(nodes)
     for name, node in nodes.items():
@@ -25,7 +24,7 @@ def require_savable(nodes: Mapping[str, Any], definitions: Definitions) -> None:
             ) from error
 
 
-def require_no_cycle(nodes: Mapping[str, Any]) -> None:
+def require_no_cycle(nodes: Mapping[str, Node]) -> None:
     """Refuse objects whose state dicts contain each other. They can be pickled, but a checkpoint can't name them."""
     for name, node in nodes.items():
         with tree.refusing_deep_nesting(name):
@@ -33,7 +32,7 @@ def require_no_cycle(nodes: Mapping[str, Any]) -> None:
 
 
 def require_same_entries(
-    structure: Structure, *, per_rank: Mapping[str, Any], known_names: Collection[str], object_keys: frozenset[str]
+    structure: Structure, *, per_rank: tree.Entries, known_names: Collection[str], object_keys: frozenset[str]
 ) -> None:
     """Raise `StateError` unless the saved state and this State agree on `per_rank` and on the stateful objects."""
     newly_per_rank = structure.entries.keys() & per_rank.keys()

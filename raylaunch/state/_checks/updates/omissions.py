@@ -59,7 +59,7 @@ class OmissionCheck:
 
     def __init__(
         self,
-        entries: list[dict[str, Any]],
+        entries: list[dict[str, object]],
         *,
         messages: Messages,
         searches: bool,
@@ -227,7 +227,7 @@ class OmissionCheck:
         )
 
 
-def _has_optimizer(entries: list[dict[str, Any]]) -> bool:
+def _has_optimizer(entries: list[dict[str, object]]) -> bool:
     return any(isinstance(item, Optimizer) for item in saved_objects_of(entries).values())
 
 
@@ -246,11 +246,11 @@ def is_optimizer_of_entries(optimizer: Optimizer, saved_ids: set[int]) -> bool:
     return id(optimizer) in saved_ids or not saved_ids.isdisjoint(parameter_ids)
 
 
-def saved_ids_of(entries: list[dict[str, Any]]) -> set[int]:
+def saved_ids_of(entries: list[dict[str, object]]) -> set[int]:
     return set(saved_objects_of(entries))
 
 
-def saved_objects_of(entries: list[dict[str, Any]]) -> dict[int, Any]:
+def saved_objects_of(entries: list[dict[str, object]]) -> dict[int, Any]:
     """Return the objects of the `_SAVED_TYPES` in the entries and in the attributes of wrappers, by their ids."""
     values = [place.value for place in walk(entries, once(saved_parts))]
     stateful = [value for value in values if type(value) not in tree.BUILTIN_CONTAINERS and objects.is_stateful(value)]

@@ -11,7 +11,6 @@ import itertools
 import pickle
 from collections.abc import Hashable, Mapping
 from dataclasses import replace
-from typing import Any
 
 import torch
 
@@ -21,7 +20,7 @@ from raylaunch.state._entries.capture import EntryTraversal, is_random_generator
 from raylaunch.state._entries.restore import Restoration, restore_value
 from raylaunch.state._entries.tensors import Chunk, checksum_all, local_shard
 from raylaunch.state._entries.walker import SEARCH_LIMIT, once, saved_parts, walk
-from raylaunch.state._format import Structure
+from raylaunch.state._format import Position, Structure
 from raylaunch.state._loop.replay.receivers import ReplayedObjects
 from raylaunch.state._run.messages import Messages
 from raylaunch.state._run.peers import PeerGroup
@@ -49,7 +48,7 @@ class EntryBackup:
             object_keys=frozenset(),
             generators={},
             saved_at=0,
-            position=None,
+            position=Position(),
             settings={},
             properties=traversal.properties,
             frozen=contents.skipped_checksums,
@@ -107,18 +106,18 @@ class EntryBackup:
             self._contents.read_again(stale)
 
 
-def get_entry_generators(entries: Mapping[str, Any]) -> dict[str, bytes]:
+def get_entry_generators(entries: tree.Entries) -> dict[str, bytes]:
     """Return a pickled copy of each random generator in the entries, by key."""
     return {key: pickle.dumps(generator) for key, generator in _find_generators(entries).items()}
 
 
-def set_entry_generators(entries: Mapping[str, Any], copies: Mapping[str, bytes]) -> None:
+def set_entry_generators(entries: tree.Entries, copies: Mapping[str, bytes]) -> None:
     for key, generator in _find_generators(entries).items():
         if key in copies:
             restore_value(generator, pickle.loads(copies[key]))  # noqa: S301 - checkpoints are trusted
 
 
-def _find_generators(entries: Mapping[str, Any]) -> dict[str, Any]:
+def _find_generators(entries: tree.Entries) -> dict[str, object]:
     """Search the containers. Unlike a traversal, this calls no `state_dict`, so it is cheap enough for each epoch."""
     generators = {}
     for name, entry in entries.items():

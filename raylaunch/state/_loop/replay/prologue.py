@@ -17,7 +17,7 @@ from raylaunch.state._entries.generators import (
     set_generator_states,
 )
 from raylaunch.state._entries.places import find_places
-from raylaunch.state._format import NO_LOOP, Structure
+from raylaunch.state._format import NO_LOOP, GeneratorStates, Structure
 from raylaunch.state._loop.replay.entries import EntryBackup, get_entry_generators, set_entry_generators
 from raylaunch.state._loop.status import LoopStatus
 from raylaunch.state._run.messages import Messages
@@ -47,7 +47,7 @@ class Replay:
             shared_numbers = {name: numbers[name] for name in numbers.keys() - contents.per_rank.keys()}
             status.position = replace(status.position, epoch_generators=None, epoch_numbers=shared_numbers)
         #: While an epoch's prologue is replayed, this holds the global generators and the entries from before that.
-        self._before_replay: tuple[dict[str, Any], EntryBackup] | None = None
+        self._before_replay: tuple[GeneratorStates, EntryBackup] | None = None
         #: The entries that the running prologue has read since it last assigned them. None outside of a prologue.
         self._read_names: set[str] | None = None
         #: The entries that the replay has updated. A resume replays only one prologue.
@@ -67,7 +67,7 @@ class Replay:
         if status.is_beyond_total and status.total in status.position.stage_generators:
             self._restore(status.position.stage_generators[status.total], is_complete=True)
 
-    def _restore(self, saved: dict[str, Any], *, is_complete: bool) -> None:
+    def _restore(self, saved: GeneratorStates, *, is_complete: bool) -> None:
         seed = torch.initial_seed()
         if self._is_resized:
             # The code below a complete loop may draw a split, so it needs the numbers of the undisturbed run.
@@ -77,7 +77,7 @@ class Replay:
         set_generator_states(saved)
         record_restored_seed(replaced=seed)
 
-    def _select_own_generators(self, saved: dict[str, Any]) -> dict[str, Any]:
+    def _select_own_generators(self, saved: GeneratorStates) -> GeneratorStates:
         """A new rank has read an old rank's generators. It keeps those that the program has seeded alike on both."""
         seeded = {name: derive_seed(pickle.dumps(state)) for name, state in get_generator_states().items()}
         of_old_rank = self._peers.gather(seeded)[self._peers.rank % self._saved_world_size]

@@ -8,7 +8,7 @@ steps had replaced that object, it stays untouched, and the entry gets a new obj
 from __future__ import annotations
 
 import copy
-from collections.abc import Sized
+from collections.abc import Hashable, Sized
 from typing import Any
 
 import torch
@@ -19,6 +19,7 @@ from raylaunch.state._entries.capture import EntryTraversal, is_array
 from raylaunch.state._entries.places import find_places, identity
 from raylaunch.state._entries.restore import refill
 from raylaunch.state._entries.tensors import memory_key
+from raylaunch.state._format import Leaf
 from raylaunch.state._saving.contents import StateContents
 
 
@@ -59,7 +60,7 @@ class ReplayedObjects:
             elif place.is_in_stateful_object() and not isinstance(value, nn.Parameter):
                 place.assign(value.clone() if isinstance(value, torch.Tensor) else copy.copy(value))
 
-    def choose_receivers(self, traversal: EntryTraversal) -> tuple[dict[str, Any], dict[Any, str]]:
+    def choose_receivers(self, traversal: EntryTraversal) -> tuple[dict[str, object], dict[Hashable, str]]:
         """Return the objects to restore in place by key, and the value for `Restoration.keys_by_memory`."""
         live = traversal.mutable
         unmoved = [(key, value) for key, value in live.items() if identity(value) == self._identities.get(key)]
@@ -68,7 +69,9 @@ class ReplayedObjects:
         taken = set(map(identity, [*receivers.values(), *module_tensors]))
         leaves = tree.flatten(traversal.entries | traversal.per_rank)
         keys_by_memory = {
-            memory_key(traversal.tensors[key]): leaf.key for key, leaf in leaves if key in traversal.tensors
+            memory_key(traversal.tensors[key]): leaf.key
+            for key, leaf in leaves
+            if isinstance(leaf, Leaf) and key in traversal.tensors
         }
 
         def receive(key: str | None, value: Any) -> None:
