@@ -60,33 +60,33 @@ def check_arguments(
         raise StateError(f"check_replicas={check_replicas!r}: must be True or False")
 
 
-def check_ignore_warnings(names: Any) -> None:
+def check_ignore_warnings(names: object) -> None:
     if not isinstance(names, list | tuple | set | frozenset) or not all(name in MISTAKES for name in names):
         raise StateError(f"ignore_warnings={names!r}: must be a list with some of the names {list(MISTAKES)}")
 
 
-def check_entry_names(argument: str, entries: Any) -> None:
+def check_entry_names(argument: str, entries: object) -> None:
     if not isinstance(entries, Mapping) or not all(map(_is_entry_name, entries)):
         raise StateError(
             f"{argument}: must be a dict with string keys, such as {{'model': model}}. The key 'raylaunch' is reserved"
         )
 
 
-def _is_entry_name(name: Any) -> bool:
+def _is_entry_name(name: object) -> bool:
     return isinstance(name, str) and name != "raylaunch"
 
 
-def check_path(path: Any) -> None:
+def check_path(path: object) -> None:
     if path is not None and not (isinstance(path, str | os.PathLike) and os.fspath(path)):
         raise StateError(f"path={path!r}: must be a directory, a URL or None")
 
 
-def check_name(name: Any) -> None:
+def check_name(name: object) -> None:
     if not _is_entry_name(name):
         raise StateError(f"state[{name!r}]: the name of an entry must be a string other than 'raylaunch'")
 
 
-def check_loader_arguments(dataset: Any, options: Mapping[str, Any]) -> None:
+def check_loader_arguments(dataset: object, options: Mapping[str, Any]) -> None:
     if isinstance(dataset, DataLoader):
         raise StateError("state.loader takes a data set, and creates the DataLoader itself. Pass loader.dataset")
 
@@ -132,7 +132,7 @@ def check_shard_arguments(shard: Any, options: Mapping[str, Any], **arguments_fo
         )
 
 
-def check_sampler(*, sampler: Any, batch_sampler: Any, global_batch_size: Any, shuffle: Any) -> str | None:
+def check_sampler(*, sampler: object, batch_sampler: object, global_batch_size: object, shuffle: object) -> str | None:
     """Return the name of the sampler argument that is used, if any. Raise `StateError` for a conflict."""
     if shuffle not in ("auto", True, False):
         raise StateError(f"{shuffle=}: must be True, False, or 'auto' to shuffle unless there is a sampler")
@@ -146,11 +146,11 @@ def check_sampler(*, sampler: Any, batch_sampler: Any, global_batch_size: Any, s
     return name
 
 
-def is_auto(value: Any) -> bool:
+def is_auto(value: object) -> bool:
     return isinstance(value, str) and value == "auto"  # An array would compare each of its items.
 
 
-def integer(name: str, value: Any, minimum: int) -> int:
+def integer(name: str, value: object, minimum: int) -> int:
     """Return the argument `name` as an int. Raise `StateError` unless it is an integer of at least `minimum`."""
     return check_integer(name, value, minimum=minimum, error_type=StateError)
 

@@ -84,7 +84,7 @@ class InitialInventory:
                 with contextlib.suppress(TypeError):
                     self._references[key] = weakref.ref(traversal.mutable[key])
 
-    def origin_of(self, value: Any) -> str | None:
+    def origin_of(self, value: object) -> str | None:
         """Return the key that an object had when the State was created, or None if the object is newer."""
         key = self._keys.get((id(value), type(value)))
         if key in self._references and self._references[key]() is not value:
@@ -92,7 +92,7 @@ class InitialInventory:
         return key
 
 
-def new_object_error(key: str, value: Any) -> StateError:
+def new_object_error(key: str, value: object) -> StateError:
     return StateError(
         f"{key} is a {type(value).__name__} that was added during training, so a new process has no object to load its"
         " state into. Make it an entry before the loop, or add only a copy of its state_dict()"
@@ -214,7 +214,7 @@ class EntryTraversal:
         self._visit_state_dicts()
         return nodes
 
-    def _visit(self, key: str, value: Any, scope: VisitScope) -> Node:
+    def _visit(self, key: str, value: object, scope: VisitScope) -> Node:
         """Return the tree node for a value. An object that occurs several times has a single node."""
         if type(value) in tree.SCALAR_TYPES:
             return Verbatim(value)
@@ -235,7 +235,7 @@ class EntryTraversal:
                 self.required_object_keys.add(key)
         return node
 
-    def _visit_new(self, key: str, value: Any, scope: VisitScope) -> Node:
+    def _visit_new(self, key: str, value: object, scope: VisitScope) -> Node:
         if type(value) in tree.BUILTIN_CONTAINERS:
             return self._visit_container(key, value, scope)
         if objects.is_stateful(value):
@@ -255,7 +255,7 @@ class EntryTraversal:
         self._check_immutable(key, value)
         return Verbatim(value)
 
-    def _visit_container(self, key: str, container: Any, scope: VisitScope) -> SavedContainer:
+    def _visit_container(self, key: str, container: object, scope: VisitScope) -> SavedContainer:
         origin = None
         if not scope.in_state_dict or self._inventory is None:
             self._check_definition(key, type(container))
@@ -565,7 +565,7 @@ class EntryTraversal:
 
     # -- other values ------------------------------------------------------------------------------------------------
 
-    def _check_immutable(self, key: str, value: Any, advice: str | None = None) -> None:
+    def _check_immutable(self, key: str, value: object, advice: str | None = None) -> None:
         """Raise `StateError` unless a value is immutable, so that a copy can replace it."""
         if isinstance(value, (tuple, frozenset)):
             self._check_definition(key, type(value))
@@ -597,7 +597,7 @@ class EntryTraversal:
                 " top level of a module"
             )
 
-    def _origin_of(self, key: str, value: Any) -> str | None:
+    def _origin_of(self, key: str, value: object) -> str | None:
         if self._inventory is None:
             return self._first_keys.setdefault(id(value), key)
         return self._inventory.origin_of(value)
@@ -614,14 +614,14 @@ def is_array(value: Any) -> bool:
     return numpy is not None and type(value) is numpy.ndarray and not value.dtype.hasobject
 
 
-def is_random_generator(value: Any) -> bool:
+def is_random_generator(value: object) -> bool:
     numpy_random = sys.modules.get("numpy.random")
     if numpy_random is not None and isinstance(value, (numpy_random.Generator, numpy_random.RandomState)):
         return True
     return isinstance(value, torch.Generator) or type(value) is random.Random
 
 
-def _raise_unsupported_type(key: str, value: Any, advice: str | None) -> NoReturn:
+def _raise_unsupported_type(key: str, value: object, advice: str | None) -> NoReturn:
     if objects.is_instance(value, "ray", "ObjectRef"):
         advice = "A reference ends with its run. Keep it outside the entries, or save the result of ray.get() instead"
     elif isinstance(value, DataLoader):

@@ -128,11 +128,11 @@ def _has_unsaved_random_order(loader: DataLoader[Any]) -> bool:
     return getattr(type(sampler), "__iter__", None) in _RANDOM_ITERATIONS and not objects.is_stateful(sampler)
 
 
-def _is_hugging_face_stream(value: Any) -> bool:
+def _is_hugging_face_stream(value: object) -> bool:
     return objects.is_instance(value, _STREAM_MODULE, "IterableDataset") and objects.is_stateful(value)
 
 
-def _has_shuffle_buffer(stream: Any) -> bool:
+def _has_shuffle_buffer(stream: object) -> bool:
     """Return whether a Hugging Face stream or any of its sources shuffles, by the classes of datasets 4.0 to 5.3."""
     if type(stream).__name__ == "BufferShuffledExamplesIterable" and getattr(stream, "buffer_size", 0) > 1:
         return True

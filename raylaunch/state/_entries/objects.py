@@ -35,7 +35,7 @@ _WRAPPED_MODULES = ("_orig_mod.", "_checkpoint_wrapped_module.")
 _OTHER_LOADERS = (("torchdata.nodes", "Loader"), ("datasets.iterable_dataset", "IterableDataset"))
 
 
-def is_stateful(value: Any) -> bool:
+def is_stateful(value: object) -> bool:
     # For a dict, inspect the class. A dict with attribute access may react to an unknown attribute by raising an
     # arbitrary error or by creating an item.
     owner = type(value) if isinstance(value, dict) else value
@@ -57,12 +57,12 @@ def is_plain(value: object) -> bool:
     return has_attributes and is_ordinary and not (has_hidden_position or is_immutable(value) or is_stateful(value))
 
 
-def is_instance(value: Any, module: str, *class_names: str) -> bool:
+def is_instance(value: object, module: str, *class_names: str) -> bool:
     """Return whether a value is an instance of one of a library's classes, without importing the library."""
     return any(isinstance(value, getattr(sys.modules.get(module), name, ())) for name in class_names)
 
 
-def is_loader(value: Any) -> bool:
+def is_loader(value: object) -> bool:
     """Return whether a stateful object is a loader, a sampler or a stream, or an iterable wrapper of such an object."""
     if isinstance(value, (nn.Module, Mapping)) or not isinstance(value, Iterable):
         return False
@@ -81,16 +81,16 @@ def is_global_loader(value: Any) -> bool:
     )
 
 
-def _has_loader_type(value: Any) -> bool:
+def _has_loader_type(value: object) -> bool:
     is_from_torch = isinstance(value, (DataLoader, IterableDataset, Sampler))
     return is_from_torch or any(is_instance(value, module, name) for module, name in _OTHER_LOADERS)
 
 
-def _with_attributes(value: Any) -> list[Any]:
+def _with_attributes(value: object) -> list[Any]:
     return [value, *attributes_of(value).values()]
 
 
-def reject_deepspeed(key: str, value: Any) -> None:
+def reject_deepspeed(key: str, value: object) -> None:
     """Raise `StateError` for one of DeepSpeed's optimizers, and for an engine or a wrapper that has one."""
     for item in _with_attributes(value):
         if is_instance(item, "deepspeed.runtime.base_optimizer", "DeepSpeedOptimizer"):
@@ -100,7 +100,7 @@ def reject_deepspeed(key: str, value: Any) -> None:
             )
 
 
-def is_optimizer(value: Any) -> bool:
+def is_optimizer(value: object) -> bool:
     """Return whether a value is an optimizer with parameter groups, which a wrapper of several optimizers may lack."""
     return isinstance(value, Optimizer) and hasattr(value, "param_groups")
 
@@ -119,13 +119,13 @@ def optimizers_of(value: Any) -> list[Optimizer]:
     return optimizers
 
 
-def without_accelerate(value: Any) -> Any:
+def without_accelerate(value: object) -> Any:
     """Remove Accelerate's wrappers from an optimizer or a scheduler. A wrapper has the state dict of its object."""
     attribute = {"AcceleratedOptimizer": "optimizer", "AcceleratedScheduler": "scheduler"}.get(type(value).__name__)
     return value if attribute is None else without_accelerate(getattr(value, attribute))
 
 
-def as_scheduler(value: Any) -> Any:
+def as_scheduler(value: object) -> Any:
     """Return a stateful object if it is a scheduler, which need not derive from torch's class, and otherwise None."""
     value = without_accelerate(value)
     if isinstance(value, (Optimizer, nn.Module, Mapping)):
@@ -144,7 +144,7 @@ def is_zero_optimizer(value: object) -> TypeGuard[ZeroRedundancyOptimizer]:
 # -- modules ---------------------------------------------------------------------------------------------------------
 
 
-def wrapped_parameters(wrapper: Any) -> Iterator[nn.Parameter]:
+def wrapped_parameters(wrapper: object) -> Iterator[nn.Parameter]:
     """Yield the dense parameters of the modules in an object's attributes, as in DCP's `AppState` recipe."""
     for attribute in getattr(wrapper, "__dict__", {}).values():
         items = attribute if isinstance(attribute, (list, tuple)) else [attribute]
@@ -315,7 +315,7 @@ def load_optimizer(optimizer: Optimizer, state: dict[str, Any], saved_parameters
             _undo_casts(loaded_states.get(parameter, {}), saved_state)
 
 
-def _has_same_tensors(loaded: Any, original: Any) -> bool:
+def _has_same_tensors(loaded: object, original: object) -> bool:
     """Return whether a tensor, or each tensor in a list, has been loaded in place."""
     if isinstance(loaded, (list, tuple)) and isinstance(original, (list, tuple)):
         return 0 < len(loaded) == len(original) and all(map(_has_same_tensors, loaded, original))
@@ -334,7 +334,7 @@ def _undo_casts(loaded: dict[str, Any], saved: dict[str, Any]) -> None:
             loaded[name] = value
 
 
-def _was_cast(loaded: Any, saved: Any) -> bool:
+def _was_cast(loaded: object, saved: object) -> bool:
     """Return whether loading has changed the dtype of a tensor, or corrupted a string, anywhere in a value."""
     if isinstance(saved, torch.Tensor) and isinstance(loaded, torch.Tensor):
         return bool(loaded.dtype != saved.dtype)

@@ -113,7 +113,7 @@ def _attributes(value: object) -> dict[str, object]:
     return attributes
 
 
-def _is_searched(value: Any) -> bool:
+def _is_searched(value: object) -> bool:
     if type(value) in tree.BUILTIN_CONTAINERS:
         return True
     if type(value) in weakref.ProxyTypes:
@@ -122,7 +122,7 @@ def _is_searched(value: Any) -> bool:
     return not (isinstance(value, _OPAQUE_TYPES) or str(type(value).__module__).startswith("raylaunch."))
 
 
-def _is_mutable(value: Any) -> bool:
+def _is_mutable(value: object) -> bool:
     if isinstance(value, torch.Tensor):
         return is_sharded(value) or (type(value) in PLAIN_TYPES and value.layout is torch.strided)
     if tree.is_container(value):

@@ -16,7 +16,7 @@ from raylaunch.state._entries.walker import nested_attributes
 from raylaunch.state._format import DataOrder
 
 
-def seed_from_generators(sampler: Any, *, dataset: Any) -> int:
+def seed_from_generators(sampler: object, *, dataset: object) -> int:
     """Hash the states of a sampler's own generators. Generators that belong to the data set don't count."""
     numpy_random = sys.modules.get("numpy.random")
     states: list[Any] = []
@@ -32,7 +32,7 @@ def seed_from_generators(sampler: Any, *, dataset: Any) -> int:
 
 
 @contextlib.contextmanager
-def seeded_sampler(sampler: Any, order: DataOrder, *position: int) -> Iterator[None]:
+def seeded_sampler(sampler: object, order: DataOrder, *position: int) -> Iterator[None]:
     """Seed the global CPU generators and a sampler's own generators, and restore them afterwards.
 
     `position` is an epoch, optionally followed by the number of a block in that epoch.

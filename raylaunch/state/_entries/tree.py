@@ -76,7 +76,7 @@ Entries = Mapping[str, object]
 Items = dict[Any, Any] | list[Any]
 
 
-def is_immutable(value: Any) -> bool:
+def is_immutable(value: object) -> bool:
     """Return whether a value has a known immutable type. Tuples are excluded, because their items may be mutable."""
     numpy = sys.modules.get("numpy")
     is_numpy_scalar = numpy is not None and isinstance(value, (numpy.number, numpy.bool_, numpy.dtype))
@@ -96,14 +96,14 @@ def without_scalars(items: Items) -> Iterable[tuple[Any, Any]]:
     return (pair for pair in pairs if type(pair[1]) not in SCALAR_TYPES)
 
 
-def is_container(value: Any) -> bool:
+def is_container(value: object) -> bool:
     """Return whether a value is saved as a `SavedContainer` even inside a state dict, unlike a plain object."""
     if isinstance(value, (dict, list, tuple, collections.deque, collections.UserDict, collections.UserList)):
         return not isinstance(value, torch.Size)
     return dataclasses.is_dataclass(value) and not isinstance(value, type)
 
 
-def items_of(container: Any) -> Items:
+def items_of(container: object) -> Items:
     """Return a shallow copy of the items of a container. The methods of a subclass are bypassed."""
     if isinstance(container, dict):
         return dict(dict_base(container).items(container))
@@ -112,7 +112,7 @@ def items_of(container: Any) -> Items:
     return {}
 
 
-def attributes_of(container: Any) -> dict[str, Any]:
+def attributes_of(container: object) -> dict[str, Any]:
     """Return the instance attributes of a container, which are the fields in the case of a dataclass."""
     if type(container) in BUILTIN_CONTAINERS:
         return {}
@@ -129,12 +129,12 @@ def attributes_of(container: Any) -> dict[str, Any]:
     return dict(sorted(attributes.items()))
 
 
-def is_own_namespace(container: Any) -> bool:
+def is_own_namespace(container: object) -> bool:
     """Return whether a dict exposes its items as attributes through the idiom `self.__dict__ = self`."""
     return type(container) is not dict and _namespace(container) is container
 
 
-def _namespace(container: Any) -> Any:
+def _namespace(container: object) -> Any:
     try:
         return object.__getattribute__(container, "__dict__")
     except AttributeError:
@@ -248,7 +248,7 @@ def name_of(definition: Any) -> tuple[str, str]:
     return definition.__module__, definition.__qualname__
 
 
-def is_importable(definition: Any) -> bool:
+def is_importable(definition: object) -> bool:
     """Return whether a class or a function can be found by its name."""
     with contextlib.suppress(StateError):
         return find_definition(*name_of(definition)) is definition
@@ -259,7 +259,7 @@ def dumps(structure: Structure | Node, known: Definitions) -> bytes:
     """Pickle a structure or a node. `known` contains the non-importable definitions that the initial entries used."""
 
     class StructurePickler(cloudpickle.Pickler):  # type: ignore[misc]
-        def reducer_override(self, value: Any) -> Any:
+        def reducer_override(self, value: object) -> Any:
             if isinstance(value, (type, types.FunctionType)):
                 name = name_of(value)
                 if known.get(name) is value or (value.__module__ == "__main__" and is_importable(value)):
@@ -280,10 +280,10 @@ def loads(data: bytes, known: Definitions) -> Structure:
 class Placeholder:
     """Replaces a class or function that `State.peek` can't import, and for the instances of such a class."""
 
-    def __init__(self, *_: Any) -> None:
+    def __init__(self, *_: object) -> None:
         pass
 
-    def __setstate__(self, _: Any) -> None:
+    def __setstate__(self, _: object) -> None:
         pass
 
 
@@ -312,7 +312,7 @@ def loads_without_definitions(data: bytes, known: Definitions | None = None) -> 
     return _unpickle(data, find=find)
 
 
-def _attribute_or_placeholder(owner: Any, name: str) -> Any:
+def _attribute_or_placeholder(owner: object, name: str) -> Any:
     return Placeholder() if owner is Placeholder else getattr(owner, name)
 
 

@@ -219,7 +219,7 @@ class StateContents:
         for model in _models(traversal, names).values():
             settings.mark_as_used(model)
 
-    def add(self, name: str, value: Any) -> None:
+    def add(self, name: str, value: object) -> None:
         """Add a late entry, and restore the entry if the loaded state has it. This method uses no collectives."""
         entries = self.per_rank if name in self.per_rank else self.entries
         is_missing = name in self.missing_names()
@@ -317,7 +317,7 @@ class StateContents:
 
     # -- the steps ---------------------------------------------------------------------------------------------------
 
-    def require_object_from_set_up(self, name: str, value: Any) -> None:
+    def require_object_from_set_up(self, name: str, value: object) -> None:
         """Raise the error of the next save at once, if the loop assigns a stateful object to an entry that had none."""
         if name not in self._inventory.stateful_keys:
             raise new_object_error(name, value)
@@ -621,7 +621,7 @@ def _models(traversal: EntryTraversal, names: Collection[str]) -> dict[str, torc
     return {key: value for key, value in pairs if isinstance(value, torch.nn.Module) and tree.belongs_to(key, names)}
 
 
-def _is_unlike_options(value: Any) -> bool:
+def _is_unlike_options(value: object) -> bool:
     """Return whether an entry is one from which a program can hardly take a module's settings unnoticed."""
     is_training_object = objects.is_optimizer(value) or objects.as_scheduler(value) is not None
     return is_training_object or isinstance(value, torch.nn.Module | torch.amp.GradScaler) or tree.is_immutable(value)

@@ -125,7 +125,7 @@ def _sample(tensor: torch.Tensor) -> list[complex]:
     return tensor.flatten()[::stride].tolist()
 
 
-def _differs(first: Any, second: Any) -> bool:
+def _differs(first: object, second: object) -> bool:
     """Return whether two values of `_Checksums.state` differ. Samples must differ by more than rounding."""
     if not isinstance(first, list) or not isinstance(second, list):
         return bool(first != second)

@@ -79,7 +79,7 @@ def describe_data(dataset: Any, *, seconds: float | None = None, may_be_restored
     return table
 
 
-def describe_loader(*, world_size: int | None = None, **arguments: Any) -> Table:
+def describe_loader(*, world_size: int | None = None, **arguments: object) -> Table:
     """Return a row for each argument, which may be a plain value, a sampler or a list of indices.
 
     With `world_size`, the rows are compared only at that size, because the arguments may depend on it.
@@ -88,14 +88,14 @@ def describe_loader(*, world_size: int | None = None, **arguments: Any) -> Table
     return {LOADER_PREFIX + name + suffix: _describe_argument(value) for name, value in arguments.items()}
 
 
-def without_changed_sampler(table: Table, sampler: Any) -> Table:
+def without_changed_sampler(table: Table, sampler: object) -> Table:
     """Omit a sampler that the training has changed, because a resume may restore that change."""
     if not find_differences(saved=table, program=describe_loader(sampler=sampler)):
         return table
     return {name: value for name, value in table.items() if name != f"{LOADER_PREFIX}sampler"}
 
 
-def without_changed_split(table: Table, dataset: Any) -> Table:
+def without_changed_split(table: Table, dataset: object) -> Table:
     """Omit the rows of a data set that the training has resized, because a resume may restore that change."""
     return table if SPLIT not in table or table[SPLIT] == dataset_digest(dataset) else {}
 
@@ -120,7 +120,7 @@ def find_other_data(program: Table, *, saved: Mapping[str, Any], is_finished: bo
     return None
 
 
-def _describe_argument(value: Any) -> object:
+def _describe_argument(value: object) -> object:
     if type(value) in _SAMPLER_ATTRIBUTES:
         attributes = [f"{name}={_describe_argument(getattr(value, name))}" for name in _SAMPLER_ATTRIBUTES[type(value)]]
         return f"{type(value).__name__}({', '.join(attributes)})"

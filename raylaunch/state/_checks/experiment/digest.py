@@ -17,7 +17,7 @@ from raylaunch.state._entries.walker import NO_PARTS, Parts, Place, walk
 _MAX_WRAPPERS = 3
 
 
-def dataset_digest(dataset: Any) -> str:
+def dataset_digest(dataset: object) -> str:
     """Return a digest of a data set's length and, if the data set is a `Subset`, of its indices."""
     parts: list[object] = [len(dataset) if isinstance(dataset, Sized) else None]
     while isinstance(dataset, Subset):

@@ -243,7 +243,7 @@ def _advance_timm_schedule(key: str, scheduler: Any, position: Position) -> None
         raise _cannot_apply_error(f"{key} counts epochs, which State knows only with state.loader")
 
 
-def _last_epoch(state: Any) -> int | None:
+def _last_epoch(state: object) -> int | None:
     if not isinstance(state, dict):
         return None
     if "last_epoch" in state:

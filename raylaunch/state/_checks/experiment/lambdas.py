@@ -23,7 +23,7 @@ from raylaunch.state._entries.generators import get_generator_states, preserve_c
 _WRITES = ("STORE_DEREF", "STORE_GLOBAL", "STORE_ATTR", "STORE_SUBSCR")
 
 
-def contradictions(scheduler: Any, *, initial_rates: list[Any], entries: Collection[Any]) -> Iterator[str]:
+def contradictions(scheduler: object, *, initial_rates: list[Any], entries: Collection[Any]) -> Iterator[str]:
     """Describe each saved rate of a restored scheduler, or of a scheduler inside it, that its function contradicts."""
     for inner in getattr(scheduler, "_schedulers", ()):
         yield from contradictions(inner, initial_rates=initial_rates, entries=entries)
@@ -38,7 +38,7 @@ def contradictions(scheduler: Any, *, initial_rates: list[Any], entries: Collect
             yield f"the rate {initial * factor:.6g} for its step {scheduler.last_epoch}, but gave {float(saved):.6g}"
 
 
-def _factor(function: Any, step: int, *, entries: Collection[Any]) -> float | None:
+def _factor(function: object, step: int, *, entries: Collection[Any]) -> float | None:
     """Return the function's result, or None if the result may depend on more than the step."""
     # The scheduler itself restores the attributes of a callable object.
     if not (inspect.isroutine(function) or isinstance(function, functools.partial)):
@@ -56,7 +56,7 @@ def _factor(function: Any, step: int, *, entries: Collection[Any]) -> float | No
     return None if is_random or ignores_step or factor != repeated else factor
 
 
-def _has_state(value: Any, *, entries: Collection[Any], seen: set[int]) -> bool:
+def _has_state(value: object, *, entries: Collection[Any], seen: set[int]) -> bool:
     """Return whether a value changes during the training, or is a function that writes or uses such a value."""
     if id(value) in seen or isinstance(value, (int, float, str, type, type(None))):
         return False

@@ -58,7 +58,7 @@ def _read(key: str, value: Any, *, parent_ids: tuple[int, ...]) -> Iterator[tupl
                 yield from _read(f"{key}.{name}", item, parent_ids=parent_ids)
 
 
-def _to_json(value: Any) -> Any:
+def _to_json(value: object) -> Any:
     if isinstance(value, (list, tuple)):
         return [_to_json(item) for item in value]
     if isinstance(value, enum.Enum):

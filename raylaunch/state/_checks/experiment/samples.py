@@ -98,7 +98,7 @@ def _load(dataset: Any, indices: list[int]) -> Iterator[tuple[int, tuple[dict[st
         yield index, (fingerprints, not used_names.isdisjoint(_SEEDING_NAMES))
 
 
-def _fingerprint(value: Any, weights: np.ndarray[Any, Any]) -> list[float]:
+def _fingerprint(value: object, weights: np.ndarray[Any, Any]) -> list[float]:
     arrays = [_thinned(array) for array in _numbers(value)]
     numbers = np.nan_to_num(_thinned(np.concatenate([[], *arrays])), posinf=0, neginf=0)
     is_exact = all(array.dtype.kind == "i" for array in arrays)  # Labels and tokens aren't rounded.
@@ -110,7 +110,7 @@ def _thinned(numbers: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
     return numbers[:: len(numbers) // (_MAX_NUMBERS + 1) + 1][:_MAX_NUMBERS]
 
 
-def _numbers(value: Any) -> Iterator[np.ndarray[Any, Any]]:
+def _numbers(value: object) -> Iterator[np.ndarray[Any, Any]]:
     """Yield the numbers in a value as flat arrays. An object of an unknown type has none."""
     if dataclasses.is_dataclass(value):
         value = [getattr(value, field.name) for field in dataclasses.fields(value)]

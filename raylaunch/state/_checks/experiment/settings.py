@@ -45,11 +45,13 @@ _NUMERIC_FIELD = re.compile(r"(\w+=)?\(?-?\d[-+\d.e, ]*\)?")
 class _WithoutTensors(TorchFunctionMode):
     """Raises an error at each access to a tensor's values, shape, type or device."""
 
-    def __torch_function__(self, *_: Any, **__: Any) -> NoReturn:
+    def __torch_function__(self, *_: object, **__: object) -> NoReturn:
         raise LookupError
 
 
-def describe_model(key: str, model: nn.Module, *, world_size: int, is_local: bool = False, **arguments: Any) -> Table:
+def describe_model(
+    key: str, model: nn.Module, *, world_size: int, is_local: bool = False, **arguments: object
+) -> Table:
     """Return the rows of the entry `key`, and of the `arguments` of its trainer. Each value is a list of fields.
 
     `is_local` says that the model is this rank's own part, so that no row is compared at another world size.
@@ -93,7 +95,7 @@ def _describe_adapters(configurations: Iterable[tuple[str, dict[str, Any]]]) -> 
                     yield f"{field} of the adapter {adapter!r} in {name}", _SEPARATOR.split(text)
 
 
-def _show(value: Any) -> str:
+def _show(value: object) -> str:
     """Return a text that doesn't depend on the order of a collection, or on whether a whole number is a float."""
     if isinstance(value, dict | set | list | tuple):
         value = ", ".join(sorted(map(str, value.items() if isinstance(value, dict) else value)))

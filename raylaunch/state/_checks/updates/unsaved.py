@@ -43,7 +43,7 @@ def progress_of(value: Any) -> Any:
         return None
 
 
-def name_mistake(value: Any, history: list[Any], *, saved: dict[int, Any], may_save_position: bool) -> str | None:
+def name_mistake(value: object, history: list[Any], *, saved: dict[int, Any], may_save_position: bool) -> str | None:
     """Return the name of the mistake if the object is an omission.
 
     Args:

@@ -115,7 +115,7 @@ class Replay:
         if self._read_names is not None:
             self._read_names.add(name)
 
-    def value_to_assign(self, name: str, *, old_value: Any, new_value: Any) -> Any:
+    def value_to_assign(self, name: str, *, old_value: object, new_value: object) -> Any:
         """Return `new_value`, or the first attempt's result if a replay repeats an update such as `state["n"] += 1`.
 
         Undoing such an update later would be too late for a variable or a condition that reads the entry. Only an

@@ -74,7 +74,7 @@ class ReplayedObjects:
             if isinstance(leaf, Leaf) and key in traversal.tensors
         }
 
-        def receive(key: str | None, value: Any) -> None:
+        def receive(key: str | None, value: object) -> None:
             if key is not None and identity(value) not in taken and self._fits(value, key):
                 receivers[key] = value
                 taken.add(identity(value))
@@ -113,7 +113,7 @@ class ReplayedObjects:
                 refill(value, tree.items_of(loaded.value), tree.attributes_of(loaded.value))
                 loaded.assign(value)
 
-    def _fits(self, value: Any, key: str) -> bool:
+    def _fits(self, value: object, key: str) -> bool:
         return _form(value) == self._forms.get(key) and _is_writable(value)
 
 
