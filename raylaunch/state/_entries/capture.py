@@ -416,8 +416,7 @@ class EntryTraversal:
             id(parameter)
             for optimizer, node in self._optimizers
             if tree.belongs_to(node.key, self.entries)
-            for group in optimizer.param_groups
-            for parameter in group["params"]
+            for parameter in objects.parameters_of(optimizer)
         }
         keys = {key for key, parameter in self.trainable.items() if id(parameter) not in trained_ids}
         return keys if len(keys) < len(self.trainable) else set()
@@ -448,7 +447,7 @@ class EntryTraversal:
         """Return the unsaved parameters of the optimizers that also have saved ones, each with its optimizer's key."""
         found = []
         for optimizer, node in self._optimizers:
-            parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+            parameters = objects.parameters_of(optimizer)
             unsaved = [item for item in parameters if not (id(item) in self._parameter_names or self._is_stored(item))]
             if len(unsaved) < len(parameters):
                 found += [(node.key, parameter) for parameter in unsaved]

@@ -105,6 +105,11 @@ def is_optimizer(value: object) -> bool:
     return isinstance(value, Optimizer) and hasattr(value, "param_groups")
 
 
+def parameters_of(optimizer: object) -> list[torch.Tensor]:
+    """Return the parameters of all groups of an optimizer, or none for an object without groups."""
+    return [parameter for group in getattr(optimizer, "param_groups", ()) for parameter in group["params"]]
+
+
 def optimizers_of(value: Any) -> list[Optimizer]:
     """Return a stateful object if it is an optimizer, and otherwise the optimizers in the object's attributes."""
     if is_optimizer(value):
@@ -306,10 +311,9 @@ def load_optimizer(optimizer: Optimizer, state: dict[str, Any], saved_parameters
                 group[name] = original_group[name]
 
     # torch casts all state to the dtype of its parameter, which would destroy fp32 master weights.
-    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     loaded_states: Any = getattr(optimizer, "state", {})
     saved_dtypes = [leaf.dtype for group in saved_parameters for leaf in group]
-    for index, (parameter, saved_dtype) in enumerate(zip(parameters, saved_dtypes, strict=True)):
+    for index, (parameter, saved_dtype) in enumerate(zip(parameters_of(optimizer), saved_dtypes, strict=True)):
         saved_state = state.get("state", {}).get(index)
         if isinstance(saved_state, dict) and parameter.dtype == saved_dtype:
             _undo_casts(loaded_states.get(parameter, {}), saved_state)

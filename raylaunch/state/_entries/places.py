@@ -78,7 +78,8 @@ def _search(name: str, entry: object) -> Iterator[Place]:
             return NO_PARTS
         if not tree.is_container(value):
             seen_object_ids.add(id(value))
-        items, attributes = _items(value, limit=remaining), _attributes(value)
+        items = _items(value, limit=remaining)
+        attributes = _attributes(value)
         place.parts = (*items.values(), *attributes.values())
         remaining -= 0 if is_module else len(place.parts)
         return items, attributes

@@ -150,7 +150,7 @@ class StateContents:
         self.pending_gradients = PendingGradients(rank=peers.rank, messages=messages)
         self._peers = peers
         self._messages = messages
-        self._skipped = SkippedParameters(describer=self.describer, peers=peers)
+        self.skipped = SkippedParameters(describer=self.describer, peers=peers)
         self.stages = Stages(pipeline_stage, peers)
         self._divided = DividedOptimizers(stage=self.stages.first_rank, peers=peers, is_exact=check_replicas)
         self._resizes = ResizeCheck(peers=peers, messages=messages, is_driven=is_driven)
@@ -163,7 +163,7 @@ class StateContents:
         self._inventory: InitialInventory = InitialInventory(initial)
         self._register(initial, names=self.entries | self.per_rank)
 
-        self._skipped.select(initial, names=skip_frozen)
+        self.skipped.select(initial, names=skip_frozen)
         self._check_copies(initial.rank_local, step=0)
         self._warn_about_other_gpus()
 
@@ -357,10 +357,6 @@ class StateContents:
         wait_for_gpus(self.gpus)
         return self._traverse(uses_inventory=False)
 
-    @property
-    def skipped_checksums(self) -> dict[str, int]:
-        return self._skipped.checksums
-
     # -- saving ------------------------------------------------------------------------------------------------------
 
     @garbage_collector_paused()
@@ -407,7 +403,7 @@ class StateContents:
 
     def _capture_traversal(self, traversal: EntryTraversal, step: int, position: Position) -> CapturedState:
         """Add the pickled structure to a traversal's tensors. This method uses no collectives."""
-        self._skipped.exclude_unfrozen(traversal)
+        self.skipped.exclude_unfrozen(traversal)
         if self.has_stepped:
             self.parameter_changes.update(traversal)
         else:
@@ -429,7 +425,7 @@ class StateContents:
             settings_world_size=self.hyperparameters.world_size,
             changed_requires_grad=self.parameter_changes.requires_grad,
             properties=self.parameter_changes.properties,
-            frozen=self._skipped.checksums,
+            frozen=self.skipped.checksums,
             stages=self.stages.first_ranks,
             divided_optimizers=frozenset(self._divided.keys),
             epoch_moves=epoch_moves,
@@ -447,7 +443,7 @@ class StateContents:
             structure=pickled_structure,
             replicated=self._mark_deliberate_infinities(traversal.replicated),
             rank_local=self._mark_deliberate_infinities(traversal.rank_local),
-            skipped={key: traversal.frozen[key] for key in self._skipped.checksums},
+            skipped={key: traversal.frozen[key] for key in self.skipped.checksums},
             definitions=self._inventory.definitions,
             stage=self.stages.first_rank,
         )
@@ -479,7 +475,7 @@ class StateContents:
                 self.require_finite(capture.replicated, step=capture.step, peers=self._peers)
                 raise replicas.replica_mismatch_error(*mismatch, advice=self.per_rank_advice)
         self._check_copies(capture.rank_local, step=capture.step)
-        self._skipped.require_unchanged(capture.skipped)
+        self.skipped.require_unchanged(capture.skipped)
 
     def _check_copies(self, chunks: list[Chunk], *, step: int) -> None:
         # Rounding can't explain a difference before the first step.
@@ -511,7 +507,7 @@ class StateContents:
             stage=self.stages.first_rank,
             describer=self.describer,
             inventory=self._inventory if uses_inventory else None,
-            skipped=self._skipped.checksums,
+            skipped=self.skipped.checksums,
             differing=self._differing_keys,
             read_loader=functools.partial(self.loaders.state_dict, has_stepped=self.has_stepped),
         )
@@ -561,7 +557,7 @@ class StateContents:
             late_leaves=tree.leaves(late_nodes),
         )
         self.classes.compare(structure, self._initial_traversal)
-        self._skipped.require_saved_values(structure, self._initial_traversal)
+        self.skipped.require_saved_values(structure, self._initial_traversal)
         self._refuse_other_settings(self._model_rows, structure, is_collective=True)
         return restoration
 
@@ -591,7 +587,7 @@ class StateContents:
         restoration.apply(self.entries, self.per_rank)
         self.loaders.states = restoration.loader_states
         self.saved_at = structure.saved_at
-        self._skipped.exclude_overwritten(structure, self._initial_traversal)
+        self.skipped.exclude_overwritten(structure, self._initial_traversal)
 
         traversal = self._traverse()
         if structure.world_size == self._peers.size:

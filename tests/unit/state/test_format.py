@@ -12,6 +12,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import pickle
+import pkgutil
 import re
 import shutil
 import sys
@@ -87,7 +88,8 @@ def test_an_accumulating_loop_of_7336ade5_continues_after_its_upgrade_step(tmp_p
 def test_a_checkpoint_names_only_the_module_of_the_format(tmp_path):
     train(tmp_path, total=1)
     data = b"".join(file.read_bytes() for file in tmp_path.glob("*/*"))
-    assert set(re.findall(rb"raylaunch\.state\.[a-z_.]+", data)) == {b"raylaunch.state._format"}
+    modules = b"|".join(module.name.encode() for module in pkgutil.iter_modules(raylaunch.__path__))
+    assert set(re.findall(rb"raylaunch\.(?:%b)\b[a-z_.]*" % modules, data)) == {b"raylaunch.state._format"}
 
 
 def test_a_new_field_gets_its_default(monkeypatch):

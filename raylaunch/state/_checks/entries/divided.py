@@ -87,7 +87,7 @@ class DividedOptimizers:
         if not state or key in self.keys or key in self._updated_keys:
             return _Checksums(shapes=shapes)
 
-        parameters = [item for optimizer in optimizers for group in optimizer.param_groups for item in group["params"]]
+        parameters = [item for optimizer in optimizers for item in objects.parameters_of(optimizer)]
         plain_parameters = {
             str(index): parameter.detach()
             for index, parameter in enumerate(parameters)

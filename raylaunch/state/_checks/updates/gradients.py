@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.amp import GradScaler
 from torch.optim import Optimizer
 
+from raylaunch.state._entries.objects import parameters_of
 from raylaunch.state._entries.tensors import local_shard
 from raylaunch.state._run.messages import Messages
 
@@ -77,8 +78,7 @@ class LeftGradient:
 
     def is_used_by(self, optimizer: Optimizer) -> bool:
         """Return whether an optimizer that has just stepped has used the sum of this gradient and a later one."""
-        groups = getattr(optimizer, "param_groups", ())
-        if self._gradient is None or not any(item is self._parameter for group in groups for item in group["params"]):
+        if self._gradient is None or not any(item is self._parameter for item in parameters_of(optimizer)):
             return False
         is_used = self._has_grown and self._is_present()
         self.close()
@@ -91,6 +91,4 @@ class LeftGradient:
 
 def _parameters_of(owner: object) -> list[Tensor]:
     """Return the parameters of a module or an optimizer. The owner is None if it has been freed."""
-    if isinstance(owner, nn.Module):
-        return list(owner.parameters())
-    return [parameter for group in getattr(owner, "param_groups", ()) for parameter in group["params"]]
+    return list(owner.parameters()) if isinstance(owner, nn.Module) else parameters_of(owner)

@@ -241,9 +241,7 @@ def _states_of(optimizer: Optimizer) -> list[Any]:
 
 def is_optimizer_of_entries(optimizer: Optimizer, saved_ids: set[int]) -> bool:
     """Return whether the entries contain the optimizer or one of its parameters."""
-    groups = getattr(optimizer, "param_groups", ())
-    parameter_ids = (id(parameter) for group in groups for parameter in group["params"])
-    return id(optimizer) in saved_ids or not saved_ids.isdisjoint(parameter_ids)
+    return id(optimizer) in saved_ids or not saved_ids.isdisjoint(map(id, objects.parameters_of(optimizer)))
 
 
 def saved_ids_of(entries: list[dict[str, object]]) -> set[int]:

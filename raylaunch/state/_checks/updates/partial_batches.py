@@ -10,6 +10,7 @@ from typing import Protocol
 
 from torch.optim import Optimizer
 
+from raylaunch.state._entries.objects import parameters_of
 from raylaunch.state._entries.tensors import local_shard
 from raylaunch.state._run.messages import Messages
 
@@ -46,7 +47,7 @@ class PartialBatches:
     def after_update(self, optimizer: Optimizer) -> None:
         """Record an optimizer's step, unless the program has dropped the gradients. Reading them waits for the GPU."""
         unfinished = self._unfinished()
-        gradients = (item.grad for group in getattr(optimizer, "param_groups", ()) for item in group["params"])
+        gradients = (item.grad for item in parameters_of(optimizer))
         if unfinished and any(gradient is not None and local_shard(gradient).any() for gradient in gradients):
             self._unfinished_at_update |= unfinished
 

@@ -51,7 +51,7 @@ class EntryBackup:
             position=Position(),
             settings={},
             properties=traversal.properties,
-            frozen=contents.skipped_checksums,
+            frozen=contents.skipped.checksums,
         )
         self._structure = tree.dumps(structure, self._definitions)
         self._copies = {

@@ -17,7 +17,7 @@ from torch import nn
 from raylaunch.state._entries import objects, tree
 from raylaunch.state._entries.capture import EntryTraversal, is_array
 from raylaunch.state._entries.places import find_places, identity
-from raylaunch.state._entries.restore import refill
+from raylaunch.state._entries.restore import expanded_dims, refill
 from raylaunch.state._entries.tensors import memory_key
 from raylaunch.state._format import Leaf
 from raylaunch.state._saving.contents import StateContents
@@ -126,6 +126,5 @@ def _form(value: Any) -> Any:
 
 def _is_writable(value: Any) -> bool:
     if isinstance(value, torch.Tensor):
-        # The elements of an expanded tensor share their memory.
-        return all(size < 2 or stride for size, stride in zip(value.shape, value.stride(), strict=True))
+        return not expanded_dims(value)
     return bool(value.flags.writeable) if is_array(value) else not isinstance(value, tuple)
