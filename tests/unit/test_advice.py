@@ -28,7 +28,7 @@ FOREIGN = {
     "--ulimit",
     "--use-env",
 }
-FOREIGN |= {"--epochs", "--resume", "--local-rank", "--temp-dir", "--num-gpus"}
+FOREIGN |= {"--epochs", "--resume", "--resume-from-step", "--local-rank", "--temp-dir", "--num-gpus"}
 FOREIGN |= {"--cpus-per-task", "--gpus-per-node", "--jobid", "--nodes", "--ntasks", "--ntasks-per-node", "--overlap"}
 FOREIGN |= {"--propagate"}
 FOREIGN |= {"--add"}  # The pattern below finds only the beginning of ms-swift's --add_version.
