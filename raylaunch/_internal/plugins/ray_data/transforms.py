@@ -30,8 +30,12 @@ def check_function(name: str, source: CustomSplit) -> None:
         result = source.transform(source.dataset.map_batches(_refuse_reading, batch_size=None, num_cpus=0))
     except Exception as error:
         # Ray Data wraps the error of a task in its own types, but keeps the text.
-        problem = _READS_ROWS if _READS_ROWS in str(error) else f"was called with the dataset, and raised {error!r}"
-        raise ConfigError(f"{subject} {problem}") from error
+        if _READS_ROWS in str(error):
+            raise ConfigError(f"{subject} {_READS_ROWS}") from error
+        raise ConfigError(
+            f"{subject} was called with the dataset, and raised {error!r}. For a function of a batch, pass"
+            " lambda rows: rows.map_batches(function)"
+        ) from error
 
     from ray.data import Dataset
 
