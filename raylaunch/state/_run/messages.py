@@ -80,7 +80,7 @@ class Messages:
             self.refusal = f'{text}. If {harmless_if}, pass ignore_warnings=["{name}"] to State'
 
     def refuse_at_first_start(self, name: str, text: str, *, harmless_if: str) -> None:
-        """Record a mistake that doesn't make the next step wrong. A job that nobody watches gets only a warning."""
+        """Record a mistake that doesn't make the next step wrong. After the first start, only warn."""
         report = self.refuse_mistake if self.is_first_start else self.warn_about_mistake
         report(name, text, harmless_if=harmless_if)
 
