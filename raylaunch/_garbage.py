@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def garbage_collector_paused() -> Iterator[None]:
-    """Make no automatic collection during the block."""
+    """Make no automatic collection. The many objects of a capture, for example, would trigger slow full ones."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import gc
 import time
 from collections.abc import Callable, Collection, Hashable, Iterator
 from dataclasses import dataclass
@@ -25,6 +24,7 @@ from typing import Any
 
 import torch
 
+from raylaunch._garbage import garbage_collector_paused
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._checks.entries import replicas
 from raylaunch.state._checks.entries.classes import ClassCheck
@@ -57,18 +57,6 @@ from raylaunch.state._run.messages import Messages, summarize
 from raylaunch.state._run.peers import PeerGroup
 from raylaunch.state._run.run_link import raise_not_finite
 from raylaunch.state._saving.snapshots.gpus import wait_for_gpus
-
-
-@contextlib.contextmanager
-def garbage_collector_paused() -> Iterator[None]:
-    """Pause garbage collection. The many objects of a capture or a resume would trigger slow full collections."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
 
 
 class CaptureError(StateError):

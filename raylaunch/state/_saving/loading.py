@@ -8,6 +8,7 @@ from typing import Any, cast
 import torch
 from torch import nn
 
+from raylaunch._garbage import garbage_collector_paused
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._entries import tree
 from raylaunch.state._entries.capture import EntryTraversal
@@ -18,7 +19,6 @@ from raylaunch.state._run.messages import Messages
 from raylaunch.state._saving.candidates import CheckpointId
 from raylaunch.state._saving.checkpoints.checksums import UnreadableError
 from raylaunch.state._saving.checkpoints.storage import CheckpointStore, open_for_reading
-from raylaunch.state._saving.contents import garbage_collector_paused
 from raylaunch.state._saving.sources import Fill, SavedState, summarize_structure
 
 

@@ -14,6 +14,7 @@ from dataclasses import replace
 import torch
 
 from raylaunch._client import NOT_SAVED, Client, CostMeter
+from raylaunch._garbage import garbage_collector_paused
 from raylaunch._internal.failures.errors import CheckpointError, StateError
 from raylaunch.state._entries import tree
 from raylaunch.state._format import Position, Structure
@@ -23,7 +24,7 @@ from raylaunch.state._run.run_link import agree_on_new_run, is_restart
 from raylaunch.state._saving.candidates import CheckpointId, SnapshotId
 from raylaunch.state._saving.checkpointer import Checkpointer
 from raylaunch.state._saving.checkpoints.checksums import UnreadableError
-from raylaunch.state._saving.contents import StateContents, garbage_collector_paused
+from raylaunch.state._saving.contents import StateContents
 from raylaunch.state._saving.snapshotter import Snapshotter
 from raylaunch.state._saving.sources import Fill, ResumeSources, find_sources, read_on_all_ranks
 

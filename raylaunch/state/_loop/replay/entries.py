@@ -14,6 +14,7 @@ from dataclasses import replace
 
 import torch
 
+from raylaunch._garbage import garbage_collector_paused
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._entries import tree
 from raylaunch.state._entries.capture import EntryTraversal, is_random_generator
@@ -24,7 +25,7 @@ from raylaunch.state._format import Position, Structure
 from raylaunch.state._loop.replay.receivers import ReplayedObjects
 from raylaunch.state._run.messages import Messages
 from raylaunch.state._run.peers import PeerGroup
-from raylaunch.state._saving.contents import StateContents, garbage_collector_paused
+from raylaunch.state._saving.contents import StateContents
 
 
 class EntryBackup:
