@@ -58,11 +58,12 @@ def main(
             unless --use-env is given.
         for_head: Whether the head of a job's cluster has started this process as the driver.
     """
+    callers_threads = set(threading.enumerate())
     wrap_record = register_run()
     code = _run_and_show_errors(arguments, prog, launch_style=launch_style, for_head=for_head)
     if wrap_record is not None:
         os.write(wrap_record, str(code).encode())
-    _exit_if_threads_hang(code)
+    _exit_if_threads_hang(set(threading.enumerate()) - callers_threads, code=code)
     return code
 
 
@@ -144,7 +145,7 @@ def _launch(run_plan: Plan, log: Callable[[str], None]) -> None:
         raise
 
 
-def _exit_if_threads_hang(code: int) -> None:
+def _exit_if_threads_hang(threads: set[threading.Thread], *, code: int) -> None:
     """Force the process to exit if a thread of the driver is stuck in a call to Ray, or in a write to the console.
 
     In Ray 2.60, a call to a lost cluster never returns after `ray.shutdown()`, and the interpreter would wait forever
@@ -153,7 +154,7 @@ def _exit_if_threads_hang(code: int) -> None:
     The console's thread is stuck if a signal has ended the wait for a paused reader. A flush would then block too.
     """
     deadline = Deadline(THREAD_JOIN_TIMEOUT)
-    pool_threads = [thread for thread in threading.enumerate() if thread.name.startswith(_POOL_THREADS)]
+    pool_threads = [thread for thread in threads if thread.name.startswith(_POOL_THREADS)]
     for thread in pool_threads:
         thread.join(deadline.remaining)
         if thread.is_alive():

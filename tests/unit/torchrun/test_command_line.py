@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 from raylaunch._internal.torchrun.run_command import main
 from tests.helpers.messages import message_pattern
@@ -12,6 +13,11 @@ from tests.helpers.messages import message_pattern
 def test_an_argument_outside_utf_8_is_refused(capsys):
     assert main(["train.py", "caf\udce9"]) == 2
     assert "'caf\\udce9': must be UTF-8" in capsys.readouterr().err
+
+
+def test_an_idle_pool_of_the_caller_does_not_end_the_process():
+    with ThreadPoolExecutor(thread_name_prefix="asyncio") as pool:
+        assert pool.submit(main, ["train.py", "caf\udce9"]).result() == 2
 
 
 def test_a_missing_working_directory_is_reported(tmp_path, monkeypatch, capsys):
