@@ -1,8 +1,11 @@
 from __future__ import annotations
 
+import contextlib
+import glob
 import multiprocessing.forkserver
 import multiprocessing.resource_tracker
 import os
+import signal
 import sys
 
 import pytest
@@ -25,9 +28,7 @@ def forked_ranks():
         patch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
         multiprocessing.forkserver.ensure_running()
     yield
-    # The workers of an abandoned DataLoader have inherited the pipe whose closing ends the forkserver.
-    for process in multiprocessing.active_children():
-        process.terminate()
+    _kill_forks()
     multiprocessing.forkserver._forkserver._stop()
     multiprocessing.resource_tracker._resource_tracker._stop()
 
@@ -37,3 +38,13 @@ def cluster(forked_ranks, tmp_path):
     made = Cluster(tmp_path)
     yield made
     made.lose("".join(made.nodes))
+
+
+def _kill_forks():
+    """Kill the processes that keep the forkserver alive by holding its pipe, such as the children of a killed rank."""
+    pipe = os.readlink(f"/proc/self/fd/{multiprocessing.forkserver._forkserver._forkserver_alive_fd}")
+    for descriptor in glob.glob("/proc/[0-9]*/fd/*"):
+        pid = int(descriptor.split("/")[2])
+        with contextlib.suppress(OSError):
+            if pid != os.getpid() and os.readlink(descriptor) == pipe:
+                os.kill(pid, signal.SIGKILL)
