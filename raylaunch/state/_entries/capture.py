@@ -206,7 +206,7 @@ class EntryTraversal:
             )
 
     def _visit_group(self, entries: tree.Entries, scope: VisitScope) -> dict[str, Node]:
-        """Return the trees of the shared entries, or those of the per-rank entries."""
+        """Return the tree of each entry in one group: the shared entries or the per-rank entries."""
         nodes = {}
         for name, value in entries.items():
             with tree.refusing_deep_nesting(name):

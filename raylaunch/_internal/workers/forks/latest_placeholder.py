@@ -1,6 +1,6 @@
 """Parses, matches and replaces the placeholders `{latest:GLOB}` and `{latest_number:GLOB}` in a script's arguments.
 
-The first stands for the path of a match, and the second for the number in that path, such as 40 for `model_000040.pt`.
+The first becomes the path of a match. The second becomes the number in that path, such as 40 for `model_000040.pt`.
 The coordinator sees only patterns and paths, so it treats both alike.
 
 The driver calls `parse_placeholders`, and rank 0's store process calls `find_matches`. When the coordinator has
@@ -38,7 +38,7 @@ MAX_MATCHES = 5
 
 class Placeholder(NamedTuple):
     pattern: str
-    #: Whether the placeholder stands for the number in a path, and not for the path.
+    #: Whether the number in the path replaces the placeholder, instead of the whole path.
     is_number: bool = False
 
 

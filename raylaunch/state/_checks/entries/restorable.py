@@ -1,4 +1,4 @@
-"""Refuses entries that a checkpoint couldn't hold, and entries that aren't those of the saved state."""
+"""Refuses entries that a checkpoint can't hold, and entries that differ from the saved entries."""
 
 from __future__ import annotations
 
