@@ -23,6 +23,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
+import psutil
 import torch
 
 from raylaunch._deadlines import Deadline
@@ -58,13 +59,21 @@ def receive(connection: Connection, deadline: Deadline) -> Iterator[Any]:
 
 
 def _reap(pid: int) -> None:
-    with contextlib.suppress(ChildProcessError):  # The program may reap all of its children itself.
-        os.waitpid(pid, 0)
+    """Wait for a fork, and kill it when its time is over.
+
+    The fork's own alarm doesn't suffice. The fork may hang inside `os.fork`, on a lock that another thread was holding,
+    and would then keep the rank's connections and memory.
+    """
+    with contextlib.suppress(psutil.NoSuchProcess):  # The program may reap all of its children itself.
+        _, survivors = psutil.wait_procs([psutil.Process(pid)], timeout=_LIFETIME)
+        for survivor in survivors:
+            survivor.kill()
+            survivor.wait()
 
 
 def _cut_off(*, kept_descriptor: int) -> None:
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
-    signal.alarm(_LIFETIME)
+    signal.alarm(_LIFETIME)  # The rank may be killed before it has reaped this fork.
     torch.set_num_threads(1)  # OpenMP's threads don't survive a fork.
 
     for descriptor in {*map(int, os.listdir("/proc/self/fd"))} - {kept_descriptor}:
