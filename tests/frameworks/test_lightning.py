@@ -366,13 +366,13 @@ def test_an_iterable_data_set_resumes_from_lightnings_checkpoints_by_itself(trai
     assert resumed_steps(trainings, "Streaming", tmp_path) == []
 
 
-@pytest.mark.parametrize("lacks_advance", [False, True])
-def test_a_missing_name_causes_the_fallback(trainings, tmp_path, caplog, monkeypatch, lacks_advance):
+@pytest.mark.parametrize("wrapped", [None, "ADVANCE", "PROCESS_DATALOADER"])
+def test_a_missing_name_causes_the_fallback(trainings, tmp_path, caplog, monkeypatch, wrapped):
     from raylaunch.integrations.lightning import _support
 
     monkeypatch.setattr(_support, "UNDOCUMENTED_NAMES", ("fit_loop.renamed",))
-    if lacks_advance:
-        monkeypatch.setattr(_support, "ADVANCE", "fit_loop.renamed")
+    if wrapped:
+        monkeypatch.setattr(_support, wrapped, "fit_loop.renamed")
     options = {"save_interval_seconds": 0, "keep": 2}
     crash(trainings, "StopsEarly", tmp_path, 3, options=options)
     assert "fit_loop.renamed" in caplog.text

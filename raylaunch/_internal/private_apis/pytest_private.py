@@ -23,20 +23,21 @@ def rewrite_asserts(tree: ast.Module, source: bytes, path: str) -> None:
     rewrite.rewrite_asserts(tree, source, path)
 
 
-def temporary_directories(config: Any) -> pytest.TempPathFactory:
-    """Return the value of the fixture `tmp_path_factory`, outside a test."""
-    factory: pytest.TempPathFactory = config._tmp_path_factory
-    return factory
+def temporary_directories(config: pytest.Config) -> pytest.TempPathFactory | None:
+    """Return the value of the fixture `tmp_path_factory` outside a test, or None if pytest doesn't provide it."""
+    return getattr(config, "_tmp_path_factory", None)
 
 
 def use_directories(config: pytest.Config, *, tmp_path: Path, base: Path) -> None:
-    """Set the value of the fixture `tmp_path`, and the directory below which `tmp_path_factory` creates others."""
+    """Set the value of the fixture `tmp_path`, and the directory below which `tmp_path_factory` creates others.
+
+    This only assigns attributes, so a pytest that has renamed them keeps its own directories.
+    """
     import _pytest.tmpdir
 
     _pytest.tmpdir._mk_tmp = lambda *_: tmp_path
-    factory = temporary_directories(config)
-    factory._basetemp = base
-    factory._retention_policy = "all"  # A rank that has passed must not delete the files of the other ranks.
+    # With the policy "all", a rank that has passed doesn't delete the files of the other ranks.
+    vars(temporary_directories(config)).update(_basetemp=base, _retention_policy="all")
 
 
 def capture_into(config: pytest.Config, *, stdout: Path, stderr: Path) -> None:

@@ -80,7 +80,12 @@ def _run_on_ranks(template: Template, item: pytest.Item, *, size: Any, attempt: 
         )
         return [_failure(item, text, when="setup", seconds=0.0)]
 
-    directory = pytest_private.temporary_directories(item.config).mktemp("ranks")
+    factory = pytest_private.temporary_directories(item.config)
+    if factory is None:
+        text = "pytest.mark.ranks needs pytest's plugin for temporary directories. Remove the option `-p no:tmpdir`"
+        return [_failure(item, text, when="setup", seconds=0.0)]
+
+    directory = factory.mktemp("ranks")
     (directory / "shared").mkdir()
     coverage = RankCoverage(directory, start_directory=item.config.invocation_params.dir)
     task = Task(item_id=id(item), size=size, attempt=attempt, directory=directory, coverage=coverage, **marker.kwargs)

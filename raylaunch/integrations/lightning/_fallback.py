@@ -257,7 +257,7 @@ class CheckpointFallback:
 
     def _write(self, url: str) -> None:
         with contextlib.ExitStack() as undo:
-            wrap_method(undo, self._trainer.strategy, "barrier", _skip_barrier_after_checkpoint)
+            wrap_method(undo, self._trainer, "strategy.barrier", _skip_barrier_after_checkpoint)
             # The instance's method would record the checkpoint before the ranks know that it is complete.
             type(self._trainer).save_checkpoint(self._trainer, url, weights_only=False)
 

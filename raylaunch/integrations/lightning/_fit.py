@@ -175,18 +175,17 @@ class FitHandler:
             self._saved_progress = FitProgress.unpickle(self._saved_state.values["lightning.progress"])
             self._size_adapter.adapt(self._saved_progress.position)
 
-        self._wrap(trainer.strategy, "process_dataloader", FitHandler._process_loader)
-        self._wrap(trainer, "save_checkpoint", FitHandler._save_checkpoint)
+        self._wrap(_support.PROCESS_DATALOADER, FitHandler._process_loader)
+        self._wrap("save_checkpoint", FitHandler._save_checkpoint)
         if not missing_attributes(trainer, *_support.CONNECTOR_NAMES):
-            self._wrap(self._connector, "resume_start", FitHandler._choose_starting_point)
-        if not missing_attributes(trainer, _support.ADVANCE):
-            self._wrap(trainer.fit_loop.epoch_loop, "advance", FitHandler._advance)
+            self._wrap("_checkpoint_connector.resume_start", FitHandler._choose_starting_point)
+        self._wrap(_support.ADVANCE, FitHandler._advance)
 
-    def _wrap(self, owner: Any, name: str, method: Callable[..., Any]) -> None:
-        """Redirect a Lightning method to a method of this handler, which receives the original as an argument."""
+    def _wrap(self, path: str, method: Callable[..., Any]) -> None:
+        """Redirect a method of the Trainer to a method of this handler, which receives the original as an argument."""
         # The handler is pickled as None (see `__reduce__`). A bound method would then fail to unpickle, so use a
         # partial function.
-        wrap_method(self._undo, owner, name, functools.partial(method, self))
+        wrap_method(self._undo, self._trainer, path, functools.partial(method, self))
 
     @property
     def _connector(self) -> Any:
@@ -208,7 +207,7 @@ class FitHandler:
         self._user_ckpt_path = user_path
         self._describe_model()
         if self._fallback is not None:
-            self._wrap(self._connector, "restore_training_state", FitHandler._check_fallback_settings)
+            self._wrap("_checkpoint_connector.restore_training_state", FitHandler._check_fallback_settings)
             self._fallback.resume(load, user_path)
             return
 
@@ -364,7 +363,7 @@ class FitHandler:
         self.loaders.has_validated = progress.has_validated
         self._checkpoint_names.allow_overwriting_stale_files(self._undo, resumed_step=progress.global_step)
         _support.override(self._undo, trainer, "num_sanity_val_steps", 0)
-        self._wrap(self._connector, "restore_training_state", FitHandler._postpone_stop)
+        self._wrap("_checkpoint_connector.restore_training_state", FitHandler._postpone_stop)
 
     def _postpone_stop(self, restore_training_state: Callable[[], None]) -> None:
         """Withdraw the stop of a restored `Timer`, with which Lightning would skip the loop and the rest of the resume.

@@ -28,10 +28,13 @@ CONNECTOR_NAMES = (
 #: The method that fetches one batch and trains on it. It is wrapped because no hook runs between the end of a step and
 #: the next fetch. Its argument is Lightning's data fetcher, and `iter(fetcher)` recreates the loader's iterator.
 ADVANCE = "fit_loop.epoch_loop.advance"
+#: The method that receives each new loader.
+PROCESS_DATALOADER = "strategy.process_dataloader"
 #: The undocumented Trainer attributes in use, as of Lightning 2.6. If any is missing, the integration falls back.
 UNDOCUMENTED_NAMES = (
     *CONNECTOR_NAMES,
     ADVANCE,
+    PROCESS_DATALOADER,
     "fit_loop.state_dict",
     "fit_loop.load_state_dict",
     "fit_loop.on_iteration_done",
@@ -162,7 +165,12 @@ def override(undo: contextlib.ExitStack, trainer: Any, name: str, value: Any) ->
     setattr(trainer, name, value)
 
 
-def wrap_method(undo: contextlib.ExitStack, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-    """Replace an object's method until `undo` is closed. The wrapper receives the original as its first argument."""
-    method = functools.partial(wrapper, getattr(owner, name))
-    undo.enter_context(override_attributes(owner, **{name: method}))
+def wrap_method(undo: contextlib.ExitStack, root: Any, path: str, wrapper: Callable[..., Any]) -> None:
+    """Replace a method, such as "strategy.barrier", until `undo` is closed. Do nothing if Lightning lacks the method.
+
+    The wrapper receives the original as its first argument.
+    """
+    if not missing_attributes(root, path):
+        *parents, name = path.split(".")
+        owner = functools.reduce(getattr, parents, root)
+        undo.enter_context(override_attributes(owner, **{name: functools.partial(wrapper, getattr(owner, name))}))

@@ -53,6 +53,13 @@ import raylaunch.testing._pytest_plugin
     assert process.returncode == 0, errors
 
 
+@pytest.mark.nightly
+def test_the_marker_names_the_plugin_that_it_lacks(start_pytest):
+    one = start_pytest("import pytest\n\n@pytest.mark.ranks(2)\ndef test_marker(): ...\n", "-p", "no:tmpdir")
+    assert list(one.outcomes().values()) == ["ERROR"], one.said()
+    assert "Remove the option `-p no:tmpdir`" in one.said()
+
+
 def test_other_systems_skip(start_pytest):
     text = """
 import sys
