@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import importlib
 import json
-import multiprocessing.forkserver
-import multiprocessing.resource_tracker
 import os
 import signal
 from collections import defaultdict
@@ -22,12 +20,8 @@ pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]
 def nodes():
     """The module of the simulated nodes. Its ranks are forks of a process that has imported Lightning."""
     module = importlib.import_module("tests.helpers.forked_ranks")
-    multiprocessing.forkserver._forkserver._stop()
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(module, "PRELOAD", [*module.PRELOAD, "raylaunch.integrations.lightning"])
+    with module.preloading("raylaunch.integrations.lightning"):
         yield module
-    multiprocessing.forkserver._forkserver._stop()
-    multiprocessing.resource_tracker._resource_tracker._stop()
 
 
 @pytest.fixture

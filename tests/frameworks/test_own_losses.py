@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import gc
 import importlib
-import multiprocessing.forkserver
-import multiprocessing.resource_tracker
 
 import pytest
 
@@ -28,14 +26,8 @@ PROGRAMS = [
 
 @pytest.fixture(scope="module")
 def forks_with_transformers():
-    multiprocessing.forkserver._forkserver._stop()
-    with pytest.MonkeyPatch.context() as patch:
-        modules = ["tests.frameworks.programs.own_losses", "deepspeed"]
-        patch.setattr(forked_ranks, "PRELOAD", [*forked_ranks.PRELOAD, *modules])
-        patch.setenv("OMP_NUM_THREADS", "1")
+    with forked_ranks.preloading("tests.frameworks.programs.own_losses", "deepspeed", OMP_NUM_THREADS="1"):
         yield
-    multiprocessing.forkserver._forkserver._stop()
-    multiprocessing.resource_tracker._resource_tracker._stop()
 
 
 @pytest.fixture

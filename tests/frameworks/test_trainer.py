@@ -10,8 +10,6 @@ import collections
 import gc
 import importlib
 import importlib.util
-import multiprocessing.forkserver
-import multiprocessing.resource_tracker
 import os
 import shutil
 from pathlib import Path
@@ -39,15 +37,10 @@ IN_STEP = "on_optimizer_step"
 
 @pytest.fixture(scope="module")
 def forks_with_transformers():
-    multiprocessing.forkserver._forkserver._stop()
-    with pytest.MonkeyPatch.context() as patch:
-        # Accelerate imports DeepSpeed if it is installed.
-        modules = ["transformers.models.gpt2.modeling_gpt2", "raylaunch.integrations.transformers", "deepspeed"]
-        patch.setattr(forked_ranks, "PRELOAD", [*forked_ranks.PRELOAD, *modules])
-        patch.setenv("OMP_NUM_THREADS", "1")
+    # Accelerate imports DeepSpeed if it is installed.
+    modules = ["transformers.models.gpt2.modeling_gpt2", "raylaunch.integrations.transformers", "deepspeed"]
+    with forked_ranks.preloading(*modules, OMP_NUM_THREADS="1"):
         yield
-    multiprocessing.forkserver._forkserver._stop()
-    multiprocessing.resource_tracker._resource_tracker._stop()
 
 
 @pytest.fixture

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import gc
 import importlib
-import multiprocessing.forkserver
-import multiprocessing.resource_tracker
 
 import pytest
 
@@ -23,13 +21,8 @@ BEST = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_
 
 @pytest.fixture(scope="module")
 def forks_with_transformers():
-    multiprocessing.forkserver._forkserver._stop()
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(forked_ranks, "PRELOAD", [*forked_ranks.PRELOAD, PROGRAMS, "deepspeed", "sentence_transformers"])
-        patch.setenv("OMP_NUM_THREADS", "1")
+    with forked_ranks.preloading(PROGRAMS, "deepspeed", "sentence_transformers", OMP_NUM_THREADS="1"):
         yield
-    multiprocessing.forkserver._forkserver._stop()
-    multiprocessing.resource_tracker._resource_tracker._stop()
 
 
 @pytest.fixture

@@ -17,7 +17,6 @@ import multiprocessing
 import multiprocessing.forkserver
 import os
 import signal
-import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -115,14 +114,8 @@ class Forkserver:
 
     def __init__(self, modules: Sequence[str], *, hash_seed: int) -> None:
         self._server = multiprocessing.forkserver.ForkServer()
-        self._server.set_forkserver_preload([*forked_ranks.PRELOAD, __name__, *modules])
-        with pytest.MonkeyPatch.context() as patch:
-            # Python 3.11's forkserver ignores `sys.path`, and silently skips the modules that it can't find.
-            patch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
-            patch.setenv("PYTHONHASHSEED", str(hash_seed))
-            patch.setenv("OMP_NUM_THREADS", "1")
-            patch.setenv("HF_HUB_OFFLINE", "1")
-            self._server.ensure_running()
+        env = {"PYTHONHASHSEED": str(hash_seed), "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+        forked_ranks.start_forkserver(self._server, [__name__, *modules], **env)
 
     @contextlib.contextmanager
     def forking(self) -> Iterator[None]:
@@ -132,9 +125,7 @@ class Forkserver:
             yield
 
     def stop(self) -> None:
-        # The server has nothing to save, and the orderly exit of an interpreter with torch takes a second.
-        os.kill(self._server._forkserver_pid, signal.SIGKILL)
-        self._server._stop()
+        forked_ranks.stop_forkserver(self._server)
 
 
 class Harness:

@@ -5,20 +5,27 @@ The ranks are forks of one process that has imported torch, so a generation cost
 
 from __future__ import annotations
 
+import contextlib
+import glob
 import json
 import multiprocessing
 import multiprocessing.connection
+import multiprocessing.forkserver
+import multiprocessing.resource_tracker
 import os
+import signal
 import socketserver
+import sys
 import tempfile
 import threading
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import cloudpickle
+import pytest
 import torch.distributed as dist
 
 import raylaunch
@@ -194,6 +201,40 @@ class Cluster:
     def lose(self, names: str) -> None:
         for name in list(names):
             self.nodes.pop(name).end()
+
+
+def start_forkserver(server: multiprocessing.forkserver.ForkServer, modules: Sequence[str], **env: str) -> None:
+    """Start a forkserver that imports `modules` besides State, and has further environment variables."""
+    server.set_forkserver_preload([*PRELOAD, *modules])
+    with pytest.MonkeyPatch.context() as patch:
+        # Python 3.11's forkserver ignores `sys.path`, and silently skips the modules that it can't find.
+        for name, value in {"PYTHONPATH": os.pathsep.join(sys.path), **env}.items():
+            patch.setenv(name, value)
+        server.ensure_running()
+
+
+def stop_forkserver(server: multiprocessing.forkserver.ForkServer) -> None:
+    """Kill a forkserver and the processes that hold its pipe, such as the children of a killed rank."""
+    if server._forkserver_pid is None:
+        return
+    pipe = os.readlink(f"/proc/self/fd/{server._forkserver_alive_fd}")
+    for descriptor in glob.glob("/proc/[0-9]*/fd/*"):
+        pid = int(descriptor.split("/")[2])
+        with contextlib.suppress(OSError):
+            if pid != os.getpid() and os.readlink(descriptor) == pipe:
+                os.kill(pid, signal.SIGKILL)
+    server._stop()
+
+
+@contextlib.contextmanager
+def preloading(*modules: str, **env: str) -> Iterator[None]:
+    """Let the ranks of each `Cluster` be forks of a process that has imported `modules`."""
+    server = multiprocessing.forkserver._forkserver
+    stop_forkserver(server)
+    start_forkserver(server, modules, **env)
+    yield
+    stop_forkserver(server)
+    multiprocessing.resource_tracker._resource_tracker._stop()
 
 
 def become_a_rank() -> None:
