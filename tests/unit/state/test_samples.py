@@ -19,7 +19,7 @@ from torch.utils.data import Dataset, Subset
 
 import raylaunch
 from raylaunch import StateError
-from raylaunch.state._checks.experiment import data
+from raylaunch.state._checks.experiment import data, sandbox
 
 ROWS = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
 
@@ -186,6 +186,20 @@ def test_samples_that_fail_in_the_fork_are_not_compared(tmp_path, monkeypatch, c
     job(tmp_path, Computed(lambda index: index), pauses=True)
     assert len(job(tmp_path, Computed(lambda index: -index if os.getpid() == rank else fault()))) == 24
     assert "Error" not in capfd.readouterr().err
+
+
+def test_a_fork_that_hangs_before_its_first_statement_is_killed(monkeypatch):
+    def fork_and_hang(fork=os.fork):
+        pid = fork()
+        if pid == 0:  # A handler of `os.register_at_fork` would hang here, but it can't be removed after the test.
+            time.sleep(60)
+            os._exit(0)
+        return pid
+
+    monkeypatch.setattr(sandbox, "_LIFETIME", 0.1)
+    monkeypatch.setattr(os, "fork", fork_and_hang)
+    with sandbox.start_fork(list) as connection:
+        assert connection.poll(30), "the fork still holds its descriptors"
 
 
 @pytest.mark.parametrize(
