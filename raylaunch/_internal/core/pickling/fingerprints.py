@@ -14,8 +14,10 @@ from __future__ import annotations
 
 import contextlib
 import copyreg
+import functools
 import gc
 import heapq
+import io
 import logging
 import marshal
 import math
@@ -37,6 +39,7 @@ CONSTANT_TYPES = frozenset({NoneType, bool, int, float, str, bytes, tuple})
 #: The order of these containers may depend on the hashes of strings, which differ between processes.
 _MAPPINGS = (dict, defaultdict, MappingProxyType)
 _SETS = (set, frozenset)
+_SETS_AND_FUNCTIONS = frozenset({*_SETS, FunctionType})
 _CONTAINERS = frozenset({list, tuple, *_MAPPINGS, *_SETS})
 _TEXTS: frozenset[type] = frozenset({str, bytes, bytearray, memoryview, pickle.PickleBuffer})
 SCALAR_TYPES = CONSTANT_TYPES - {tuple}
@@ -53,6 +56,8 @@ _KEYS_PER_UNIT = 10
 _ALLOWANCES = (math.inf, 10**6, 10**4, 100)
 #: Python's own limit would end the recursion at a depth that depends on the caller.
 _MAX_DEPTH = 100
+#: The fingerprint of an object whose pickle has this many bytes, without its arrays, can take a third of a second.
+_LONG_PICKLE_BYTES = 500_000
 
 
 def fingerprint(value: Any, *, max_work: float = math.inf) -> str:
@@ -64,6 +69,40 @@ def fingerprint(value: Any, *, max_work: float = math.inf) -> str:
         if walk.work <= max_work:
             return text
     return "too large"
+
+
+def complete_fingerprint(value: Any) -> str:
+    """Return a text that covers the whole object. Equal texts prove equal values, but equal values may differ in text.
+
+    A long pickle is hashed as it is, with its accidents, because that is many times faster than its fingerprint.
+    """
+    file = io.BytesIO()
+    buffers: list[pickle.PickleBuffer] = []
+    with contextlib.suppress(Exception):  # The object can't be pickled.
+        _ComparablePickler(file, protocol=5, buffer_callback=buffers.append).dump(value)
+        if file.tell() > _LONG_PICKLE_BYTES:
+            return fingerprint([file.getvalue(), *buffers])
+    return fingerprint(value)
+
+
+def have_equal_values(first: Any, second: Any) -> bool:
+    """Compare two objects of this process completely. A sample comes first, because it finds most differences."""
+    limits = (MAX_SEARCHED_PARTS, math.inf)
+    return all(fingerprint(first, max_work=limit) == fingerprint(second, max_work=limit) for limit in limits)
+
+
+class _ComparablePickler(pickle.Pickler):
+    """A pickler that accepts lambdas, and writes neither the order of a set nor the address of a tensor."""
+
+    @functools.cached_property
+    def _walk(self) -> _Walk:
+        return _Walk(max_work=math.inf, contents={})
+
+    def persistent_id(self, value: Any) -> str | None:
+        return self._walk.visit(value, math.inf) if type(value) in _SETS_AND_FUNCTIONS else None
+
+    def reducer_override(self, value: Any) -> Any:
+        return reduce_storage(value) or NotImplemented
 
 
 @dataclass

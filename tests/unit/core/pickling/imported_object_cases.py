@@ -76,6 +76,14 @@ def make():
 objects = make()
 guarded = {"lock": threading.Lock(), "file": open(__file__), "rate": 1}
 """,
+    "catalog.py": """
+import types
+index = types.SimpleNamespace(
+    rows=[types.SimpleNamespace(path=f"images/{number}.jpg", split="train") for number in range(20_000)],
+    labels={"cat", "dog", "bird", "fish"},
+    transform=lambda image: image,
+)
+""",
     "network.py": "from config import cfg\nclass Net:\n    settings = cfg",
     "late.py": "from config import cfg as settings",
     "zoo.py": "from config import REGISTRY\nclass Small: ...\nREGISTRY['small'] = Small",
@@ -153,6 +161,7 @@ for name, text in FILES.items():
 sys.path.insert(0, str(PROJECT))
 
 import by_value
+import catalog
 import config
 import entry_point
 import kinds
@@ -161,6 +170,7 @@ import reports  # noqa: F401 - only the driver needs this module
 import shards
 import weights
 import zoo
+from catalog import index
 from config import REGISTRY, UNSET, cfg
 from config import cfg as renamed
 from decorators import with_rank
@@ -260,6 +270,14 @@ def case_each_kind_of_change_is_noticed():
         change()
         seen.add(fingerprint(objects))
     assert len(seen) == len(changes) + 1
+
+
+def case_a_large_object_is_the_ranks_own_until_one_record_differs():
+    assert in_rank(lambda: index is catalog.index)
+    index.rows[7].split = "TRAIN".lower()  # A text that is no longer shared changes the pickle, but no value.
+    assert in_rank(lambda: index is catalog.index)
+    index.rows[7].path = "corrected.jpg"
+    assert in_rank(lambda: index.rows[7].path) == "corrected.jpg"
 
 
 def case_a_changed_object_that_cannot_be_pickled_is_the_ranks_own():

@@ -15,9 +15,10 @@ from unittest import mock
 
 import numpy as np
 import pytest
+import torch
 
 from raylaunch._internal.core.pickling import serialization
-from raylaunch._internal.core.pickling.fingerprints import fingerprint
+from raylaunch._internal.core.pickling.fingerprints import complete_fingerprint, fingerprint
 from raylaunch._internal.options.run_options import Options
 
 MAX_WORK = 5000
@@ -122,6 +123,26 @@ def test_each_item_of_an_object_below_the_limit_counts():
 def test_shared_parts_equal_separate_parts():
     shared = fingerprint([Node([1])] * 1500, max_work=MAX_WORK)
     assert fingerprint([Node([1]) for _ in range(1500)], max_work=MAX_WORK) == shared
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda index: index.data.insert(0, index.data.pop(1)),
+        lambda index: index.labels.pop(),
+        lambda index: index.means[-1].add_(1),
+        lambda index: setattr(index, "transform", lambda image: -image),
+    ],
+)
+def test_a_complete_fingerprint_of_a_long_pickle_finds_each_change(change):
+    def make():
+        paths = [f"images/{number}.jpg" for number in range(40_000)]
+        return types.SimpleNamespace(data=paths, labels=words(9), means=torch.zeros(2**19), transform=lambda x: x)
+
+    index = make()
+    assert complete_fingerprint(index) == complete_fingerprint(make()) != fingerprint(index)
+    change(index)
+    assert complete_fingerprint(index) != complete_fingerprint(make())
 
 
 CATALOG = """
