@@ -69,6 +69,9 @@ def execute(monkeypatch):
         "def scale(rate):\n    return rate * get_context().world_size\nvalue = scale(0.1)" + USE,
         "device = get_context().device\nvalue = dict(device=device)" + USE,
         "device = get_context().device\nrun(print, args=(device,), num_workers=1)",
+        "value = get_context().device.type" + USE,
+        "device = get_context().device\nvalue = str(device)" + USE,
+        "context = get_context()\nrun(print, args=(f'{context.device}',), num_workers=1)",
         "value = get_rank()" + USE + "\nvalue = 1",
         "value = 42\nvalue += get_rank()" + USE,
         "value = f'logs/{get_rank()}'" + USE,
@@ -138,6 +141,7 @@ def test_a_later_run_is_refused_for_a_value_of_the_context(execute, text):
         "def score():\n    return torch.ones(1, device=get_context().device).item()\nvalue = score() / 2" + USE,
         EVALUATION + "value = 0.1 if evaluate(torch.nn.Identity()) > 0.5 else 0.01" + USE,
         EVALUATION + "def main():\n    rate = evaluate(abs) / 10\n    run(print, args=(rate,), num_workers=1)\nmain()",
+        "device = get_context().device\nprint(f'on {device}')\nvalue = torch.ones(1).to(device).item()" + USE,
         "context = get_context()\nprint(context.rank)\nvalue = torch.ones(1).to(context.device).item()" + USE,
     ],
 )
