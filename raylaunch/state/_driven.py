@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NoReturn
 
@@ -55,8 +56,7 @@ class DrivenState(State):
         options: The other arguments of `State`.
     """
 
-    _has_optional_checkpoints = True
-    _peeks_at_own_path = True
+    _is_driven = True
 
     def __init__(
         self,
@@ -69,19 +69,14 @@ class DrivenState(State):
         save_interval_seconds: SaveInterval = "auto",
         **options: Any,
     ) -> None:
-        self._program_settings = program_settings
-        self._model_rows = model_rows
+        self._create_contents = functools.partial(
+            StateContents, is_driven=True, program_settings=program_settings, model_rows=model_rows
+        )
         interval = SAVE_INTERVAL_SECONDS if save_interval_seconds == "auto" else save_interval_seconds
         super().__init__(entries, save_interval_seconds=interval, **options)
         self._contents.parameter_changes.restored_properties = restored_properties
         self._contents.before_capture = [] if before_capture is None else [before_capture]
-        self._loop.checks.omissions.is_enabled = False  # The integration saves the schedulers in its own entry.
         self._loop.checks.unused_state.cancel()  # The program has no loop to change.
-
-    def _create_contents(self, entries: Mapping[str, Any], **options: Any) -> StateContents:
-        contents = StateContents(entries, is_driven=True, **options)
-        contents.hyperparameters.settings = dict(self._program_settings)
-        return contents
 
     @classmethod
     def discard_checkpoints(cls, path: str | None) -> None:

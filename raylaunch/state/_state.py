@@ -10,7 +10,7 @@ import contextlib
 import hashlib
 import math
 import os
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
@@ -35,7 +35,6 @@ from raylaunch.state._checks.arguments import (
     peer_timeout,
 )
 from raylaunch.state._checks.experiment.loaders import LoaderComparison
-from raylaunch.state._checks.experiment.table import Table
 from raylaunch.state._data.batches import BatchSource
 from raylaunch.state._entries.loaders import move_global_loaders
 from raylaunch.state._entries.objects import is_stateful
@@ -141,12 +140,11 @@ class State:
     #: The number of States that this process has created. A State without a path identifies its snapshots by its
     #: position in the order of creation.
     _count = 0
-    #: Whether a checkpoint that can't be written always causes only a warning.
-    _has_optional_checkpoints = False
-    #: Whether `peek` opens the next training run. A program may also peek at another path, such as a teacher's.
-    _peeks_at_own_path = False
-    #: The rows of the model's settings, if an integration has read them before it creates the State.
-    _model_rows: Table | None = None
+    #: Whether this is a `DrivenState`. A checkpoint that can't be written then causes only a warning, and `peek` opens
+    #: the next training run. A program may also peek at another path, such as a teacher's.
+    _is_driven = False
+    #: Creates the contents. `DrivenState` adds arguments to this call.
+    _create_contents: Callable[..., StateContents] = StateContents
     #: The arguments of this process's calls of `peek`. The set-up may rebuild whatever these trainings have changed.
     _peeked_paths: ClassVar[set[str | None]] = set()
 
@@ -210,10 +208,8 @@ class State:
             hyperparameter_policy=hyperparameter_policy,
             check_replicas=check_replicas,
             pipeline_stage=pipeline_stage,
+            set_up_may_adapt=run_link.url in State._peeked_paths,
         )
-        if (path and absolute_path(path)) in State._peeked_paths:
-            self._contents.expect_adapted_set_up()
-        self._contents.record_model(self._model_rows)
         # Fail early if a state dict can't be pickled. A `DrivenState` instead warns at its first save.
         local_chunks = []
         with contextlib.suppress(CaptureError):
@@ -246,10 +242,7 @@ class State:
             save_interval_seconds=save_interval_seconds,
             overhead=overhead,
         )
-        # The entries in `per_rank` can't be restored at another world size. An elastic run, which allows several world
-        # sizes, resets these entries instead of failing.
-        may_reset_per_rank = bool(per_rank) and can_resize()
-        saved = saver.restorer.restore(start=start, may_reset_per_rank=may_reset_per_rank)
+        saved = saver.restorer.restore(start=start)
 
         self._comparison = LoaderComparison(
             saved,
@@ -313,7 +306,7 @@ class State:
         )
         checkpoint_store = cls._open_checkpoint_store(path, context, messages, keep=1, peers=peers)
 
-        saved = peek(snapshot_store, checkpoint_store, peers, will_train=cls._peeks_at_own_path)
+        saved = peek(snapshot_store, checkpoint_store, peers, will_train=cls._is_driven)
         peers.close()
         return saved
 
@@ -860,10 +853,6 @@ class State:
         """
         self._loop.ending.close(peer_timeout(timeout))
 
-    def _create_contents(self, entries: Mapping[str, Any], **options: Any) -> StateContents:
-        """Create the contents. `DrivenState` overrides this method to adjust them before anything is loaded."""
-        return StateContents(entries, **options)
-
     @classmethod
     def _open_checkpoint_store(
         cls,
@@ -887,7 +876,7 @@ class State:
             node_directory=Client().node_directory,
             follows_failure=context.restart_count > 0,
             is_first_generation=context.generation <= 1,
-            is_optional=cls._has_optional_checkpoints,
+            is_optional=cls._is_driven,
             peers=peers,
         )
 

@@ -102,13 +102,12 @@ class Steps:
         self._empty_steps += 1
         limit = min(self._source.steps_per_epoch() or _EMPTY_STEPS_LIMIT, _EMPTY_STEPS_LIMIT)
         if self._empty_steps == limit and self._loop.status.position.step < limit:
-            self._loop.messages.refuse_mistake(
+            self._loop.messages.refuse_at_once(
                 "gradients",
                 f"count has returned 0 for all batches of the first {limit} steps, so nothing was trained. Check that"
                 " function, and that masking or truncation leaves some labels",
                 harmless_if="only later steps have tokens",
             )
-            self._loop.messages.raise_refusal()
 
     def _replace_empty(self, batches: list[Any], *, counts: list[float], totals: list[float]) -> list[Any]:
         """Replace each batch whose count is 0. Its mean loss would be NaN, even with the weight 0.

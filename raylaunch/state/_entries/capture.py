@@ -18,13 +18,13 @@ import collections
 import contextlib
 import itertools
 import random
-import sys
 import types
 import weakref
 from collections.abc import Callable, Collection, Hashable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, NoReturn
 
+import numpy as np
 import torch
 from torch import nn
 from torch.optim import Optimizer
@@ -609,15 +609,12 @@ def rank_key(rank: int, key: str) -> str:
 
 def is_array(value: Any) -> bool:
     """Return whether a value is a numpy array without Python objects."""
-    numpy = sys.modules.get("numpy")
-    return numpy is not None and type(value) is numpy.ndarray and not value.dtype.hasobject
+    return type(value) is np.ndarray and not value.dtype.hasobject
 
 
 def is_random_generator(value: object) -> bool:
-    numpy_random = sys.modules.get("numpy.random")
-    if numpy_random is not None and isinstance(value, (numpy_random.Generator, numpy_random.RandomState)):
-        return True
-    return isinstance(value, torch.Generator) or type(value) is random.Random
+    is_from_numpy = objects.is_instance(value, "numpy.random", "Generator", "RandomState")
+    return is_from_numpy or isinstance(value, torch.Generator) or type(value) is random.Random
 
 
 def _raise_unsupported_type(key: str, value: object, advice: str | None) -> NoReturn:

@@ -63,15 +63,13 @@ def reseed_generators(salt: int) -> None:
 def seed_cpu_generators(seed: int) -> None:
     random.seed(seed)
     torch.default_generator.manual_seed(seed)
-    if "numpy" in sys.modules:
-        # With the same seed, numpy and torch would draw the same bits, because both use the Mersenne Twister.
-        importlib.import_module("numpy.random").seed(derive_seed(seed))
+    # With the same seed, numpy and torch would draw the same bits, because both use the Mersenne Twister.
+    importlib.import_module("numpy.random").seed(derive_seed(seed))
 
 
 @contextlib.contextmanager
 def preserve_cpu_generators() -> Iterator[None]:
-    if "numpy" in sys.modules:
-        importlib.import_module("numpy.random")  # numpy 2 imports this module at its first use.
+    importlib.import_module("numpy.random")  # numpy 2 imports this module at its first use.
     states = get_generator_states(cuda=False)
     try:
         yield

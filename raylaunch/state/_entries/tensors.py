@@ -183,11 +183,8 @@ class TensorDescriber:
             for mesh, description in self._meshes.items()
             if description.dim_names == saved.dim_names and len(description.shape) == len(saved.shape)
         ]
-        for mesh in similar_meshes:
-            if self._meshes[mesh] == saved:
-                return mesh
-        if similar_meshes:
-            return similar_meshes[0]
+        if similar_meshes:  # Prefer a mesh that also has the saved ranks.
+            return max(similar_meshes, key=lambda mesh: self._meshes[mesh] == saved)
 
         world_size = dist.get_world_size()
         if len(saved.ranks) == world_size:

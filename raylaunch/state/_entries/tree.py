@@ -34,6 +34,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import cloudpickle
+import numpy as np
 import torch
 
 from raylaunch._internal.failures.errors import StateError
@@ -62,6 +63,9 @@ _IMMUTABLE_TYPES = (
     dt.date,
     dt.time,
     dt.timedelta,
+    np.number,
+    np.bool_,
+    np.dtype,
     torch.device,
     torch.dtype,
     torch.Size,
@@ -78,9 +82,7 @@ Items = dict[Any, Any] | list[Any]
 
 def is_immutable(value: object) -> bool:
     """Return whether a value has a known immutable type. Tuples are excluded, because their items may be mutable."""
-    numpy = sys.modules.get("numpy")
-    is_numpy_scalar = numpy is not None and isinstance(value, (numpy.number, numpy.bool_, numpy.dtype))
-    return isinstance(value, _IMMUTABLE_TYPES) or is_numpy_scalar
+    return isinstance(value, _IMMUTABLE_TYPES)
 
 
 def are_scalars(items: Iterable[object]) -> bool:
@@ -88,12 +90,16 @@ def are_scalars(items: Iterable[object]) -> bool:
     return SCALAR_TYPES.issuperset(map(type, items))
 
 
+def pairs_of(items: Items) -> Iterable[tuple[Any, Any]]:
+    """Return the key or the index, and the value, of each item."""
+    return items.items() if isinstance(items, dict) else enumerate(items)
+
+
 def without_scalars(items: Items) -> Iterable[tuple[Any, Any]]:
-    """Return the key or the index, and the value, of each item that isn't a scalar."""
+    """Return the `pairs_of` the items that aren't scalars."""
     if are_scalars(items.values() if isinstance(items, dict) else items):
         return ()
-    pairs = items.items() if isinstance(items, dict) else enumerate(items)
-    return (pair for pair in pairs if type(pair[1]) not in SCALAR_TYPES)
+    return (pair for pair in pairs_of(items) if type(pair[1]) not in SCALAR_TYPES)
 
 
 def is_container(value: object) -> bool:
@@ -151,10 +157,7 @@ def dict_base(container: dict[Any, Any]) -> Any:
 
 def children(node: SavedContainer) -> Iterator[tuple[Any, Node]]:
     """Yield the name and the value of each item and each attribute of a saved container."""
-    if isinstance(node.items, dict):
-        yield from node.items.items()
-    else:
-        yield from enumerate(node.items)
+    yield from pairs_of(node.items)
     yield from node.attributes.items()
 
 

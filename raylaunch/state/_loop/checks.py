@@ -50,6 +50,7 @@ class StepChecks:
         self.omissions = OmissionCheck(
             [contents.entries, contents.per_rank],
             messages=messages,
+            is_enabled=not contents.is_driven,  # An integration saves the schedulers in its own entry.
             searches=rank == 0 and is_new_run() and self._is_new_training,
             after_update=self.partial_batches.after_update,
         )

@@ -74,7 +74,7 @@ class Messages:
 
         This method returns, so a single rank or a hook may call it. The loop raises `StateError` on all ranks: when it
         begins, at most two boundaries later, or when it saves or ends. Where all ranks have noticed the mistake and
-        nothing needs saving, `raise_refusal` raises the error at once.
+        nothing needs saving, use `refuse_at_once`.
         """
         if name not in self.ignored and self.refusal is None:
             self.refusal = f'{text}. If {harmless_if}, pass ignore_warnings=["{name}"] to State'
@@ -84,8 +84,9 @@ class Messages:
         report = self.refuse_mistake if self.is_first_start else self.warn_about_mistake
         report(name, text, harmless_if=harmless_if)
 
-    def raise_refusal(self) -> None:
-        """Raise `StateError` on this rank if it has recorded a mistake."""
+    def refuse_at_once(self, name: str, text: str, *, harmless_if: str) -> None:
+        """Record a mistake as `refuse_mistake` does, and raise `StateError` for this rank's first mistake, if any."""
+        self.refuse_mistake(name, text, harmless_if=harmless_if)
         if self.refusal is not None:
             raise StateError(self.refusal)
 

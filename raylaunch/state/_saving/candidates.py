@@ -88,10 +88,8 @@ def complete_replicas(labels: Collection[PartLabel]) -> set[int]:
 
 
 def _node_ranks_with_all_parts(labels: Collection[PartLabel]) -> set[int]:
-    present_indices: dict[tuple[int, int], set[int]] = defaultdict(set)
-    for label in labels:
-        present_indices[label.node_rank, label.part_count].add(label.index)
-    return {node_rank for (node_rank, part_count), indices in present_indices.items() if len(indices) == part_count}
+    counts = Counter((label.node_rank, label.part_count) for label in set(labels))  # A mirror repeats a label.
+    return {node_rank for (node_rank, part_count), count in counts.items() if count == part_count}
 
 
 def _complete_snapshots(labels: Collection[PartLabel]) -> dict[SnapshotId, list[PartLabel]]:

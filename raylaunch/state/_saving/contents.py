@@ -18,7 +18,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import time
-from collections.abc import Callable, Collection, Hashable, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -79,6 +79,8 @@ class _LoadedState:
 class StateContents:
     """The entries of a State on one rank. All ranks must call the constructor together.
 
+    `DrivenState` describes `program_settings` and `model_rows`.
+
     Raises:
         StateError: An entry can't be restored exactly.
     """
@@ -95,7 +97,10 @@ class StateContents:
         hyperparameter_policy: Policy = "error",
         pipeline_stage: int | None = None,
         check_replicas: bool = True,
+        set_up_may_adapt: bool = False,
         is_driven: bool = False,
+        program_settings: Mapping[str, Any] | None = None,
+        model_rows: Table | None = None,
     ) -> None:
         #: Whether the entries belong to a `DrivenState`.
         self.is_driven = is_driven
@@ -122,8 +127,7 @@ class StateContents:
         self._initially_infinite_keys: set[str] = set()
         self.hyperparameters = Hyperparameters(hyperparameter_policy, world_size=peers.size, messages=messages)
         self._initial_buffer_layouts: dict[str, str] = {}
-        #: The rows of the model's settings, and their packed form, which includes the other loaded rows.
-        self._model_rows: Table = {}
+        #: The packed form of `_model_rows`, which includes the other loaded rows.
         self._packed_model_rows = ""
         self.epoch_objects = EpochObjects()
         #: After a resume within an epoch, `restorer.py` sets a function that reads tensors of the loaded state again.
@@ -131,9 +135,10 @@ class StateContents:
         #: The checksums of the tensors that `read_again` would give, by key.
         self.loaded_checksums: dict[str, int] = {}
         self.parameter_changes = ParameterChanges(messages)
-        self.classes = ClassCheck(messages, refuses_switches=not is_driven)
-        #: Whether the set-up may rebuild the structure and the classes that the saved loop had.
-        self.set_up_may_adapt = False
+        self.classes = ClassCheck(messages, refuses_switches=not is_driven, has_shown_progress=set_up_may_adapt)
+        #: Whether the program has peeked at the saved state, so that its set-up may rebuild the structure and the
+        #: classes that the saved loop had.
+        self.set_up_may_adapt = set_up_may_adapt
         self.loaders = StatefulLoaders(rank=peers.rank, messages=messages)
         self.pending_gradients = PendingGradients(rank=peers.rank, messages=messages)
         self._peers = peers
@@ -154,6 +159,10 @@ class StateContents:
         self.skipped.select(initial, names=skip_frozen)
         self._check_copies(initial.rank_local, step=0)
         self._warn_about_other_gpus()
+        if program_settings is not None:
+            self.hyperparameters.settings = dict(program_settings)
+        #: The rows of the model's settings, which are read before anything is loaded.
+        self._model_rows = self._describe_models(initial, [*entries, *per_rank]) if model_rows is None else model_rows
 
     def _register(self, traversal: EntryTraversal, *, names: Collection[str]) -> None:
         """Record the new entries with the given names, as the program has built them."""
@@ -172,19 +181,6 @@ class StateContents:
         self.pending_gradients.register(stateful_objects)
 
     # -- the set-up --------------------------------------------------------------------------------------------------
-
-    def expect_adapted_set_up(self) -> None:
-        """Record that the program has looked at the saved state before it has built its objects."""
-        self.set_up_may_adapt = True
-        self.classes.has_shown_progress = True
-        self.classes.built.clear()
-
-    def record_model(self, rows: Table | None = None) -> None:
-        """Record the settings of the constructor's entries, or an integration's `rows`, before anything is loaded."""
-        assert self._initial_traversal is not None
-        if rows is None:
-            rows = self._describe_models(self._initial_traversal, self.entries | self.per_rank)
-        self._model_rows = rows
 
     def _describe_models(self, traversal: EntryTraversal, names: Collection[str]) -> Table:
         rows: Table = {}
@@ -515,13 +511,8 @@ class StateContents:
         """Raise `StateError` if resetting `per_rank` would discard training. All ranks must call this method."""
         self._resizes.reject_training_in_per_rank(self._initial_traversal or self._traverse())
 
-    def prepare(self, structure: Structure, *, may_reset_per_rank: bool) -> Restoration:
+    def prepare(self, structure: Structure) -> Restoration:
         """Check that a saved state fits the program, and allocate its tensors. All ranks must call this method.
-
-        Args:
-            structure: The result of `unpickle`.
-            may_reset_per_rank: Applies if the world size has changed. If True, the entries in `per_rank` keep their
-                initial values. If False, such entries cause an error.
 
         Raises:
             StateError: The saved state doesn't fit the program.
@@ -529,7 +520,7 @@ class StateContents:
         assert self._initial_traversal is not None
         self._check_same_entries(structure)
         if structure.world_size != self._peers.size:
-            self._resizes.adapt(structure, may_reset_per_rank=may_reset_per_rank)
+            self._resizes.adapt(structure)
         if structure.world_size != self._peers.size and not structure.stages:
             # All ranks have read rank 0's structure, which may have objects that the program creates only on rank 0.
             rank_0_names = self._peers.gather(self.known_names)[0]

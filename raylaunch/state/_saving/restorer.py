@@ -57,7 +57,7 @@ class Restorer:
         #: The message of `announce_resume`, until it is shown.
         self._resume_message: str | None = None
 
-    def restore(self, *, start: Position, may_reset_per_rank: bool) -> Structure | None:
+    def restore(self, *, start: Position) -> Structure | None:
         """Load the newest intact snapshot or checkpoint, and return its structure, or None if nothing was saved.
 
         Snapshots and checkpoints from before the step or the epoch of `start` are ignored.
@@ -77,7 +77,7 @@ class Restorer:
             sources = replace(sources, candidates=[], checkpoints=[], newest_snapshot_step=0)
         is_unsaved = not (sources.candidates or self._contents.is_driven)
         agree_on_new_run(self._peers, earlier_run_path=sources.earlier_run_path, is_unsaved=is_unsaved)
-        source, structure = self._load_newest(sources, start=start, may_reset_per_rank=may_reset_per_rank)
+        source, structure = self._load_newest(sources, start=start)
         step = start.step if structure is None else structure.step
 
         if self._snapshotter.store:
@@ -120,7 +120,7 @@ class Restorer:
             self._messages.warn(message)
 
     def _load_newest(
-        self, sources: ResumeSources, *, start: Position, may_reset_per_rank: bool
+        self, sources: ResumeSources, *, start: Position
     ) -> tuple[SnapshotId | CheckpointId | None, Structure | None]:
         """Load the first intact candidate, and return it with its structure. Explain why newer progress is lost."""
         source = None
@@ -128,7 +128,7 @@ class Restorer:
         problem = None
         for candidate in sources.candidates:
             try:
-                structure = self._load(candidate, may_reset_per_rank=may_reset_per_rank)
+                structure = self._load(candidate)
             except UnreadableError as error:
                 problem = f"{self._describe(candidate)} can't be loaded: {error}"
                 self._messages.warn(f"{problem}; it is skipped")
@@ -156,7 +156,7 @@ class Restorer:
         return source, structure
 
     @garbage_collector_paused()
-    def _load(self, candidate: SnapshotId | CheckpointId, *, may_reset_per_rank: bool) -> Structure:
+    def _load(self, candidate: SnapshotId | CheckpointId) -> Structure:
         """Load a snapshot or checkpoint into the entries, and return its structure.
 
         Raises:
@@ -172,7 +172,7 @@ class Restorer:
                 structure, fill = self._read_structure(candidate, self._contents.stages.saved_rank(structure))
             if structure.world_size != self._peers.size:
                 self._take_own_generators(structure, candidate)
-            restoration = self._contents.prepare(structure, may_reset_per_rank=may_reset_per_rank)
+            restoration = self._contents.prepare(structure)
             with torch.no_grad():
                 if isinstance(candidate, SnapshotId):
                     # The snapshot has been verified already. An error in the transfers must not be treated as damage.

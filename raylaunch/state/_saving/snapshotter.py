@@ -22,7 +22,7 @@ from typing import NamedTuple
 from raylaunch._client import NOT_SAVED, CostMeter
 from raylaunch.state._checks.entries.replicas import replica_mismatch_error
 from raylaunch.state._entries.captured import CapturedState
-from raylaunch.state._entries.tensors import Chunk, digest
+from raylaunch.state._entries.tensors import Chunk, digest, first_non_finite
 from raylaunch.state._format import Position
 from raylaunch.state._run.messages import Messages
 from raylaunch.state._run.peers import PeerGroup
@@ -226,7 +226,7 @@ class Snapshotter:
             with_mirror: If False, the snapshot is only sealed, and the next snapshot overwrites it.
             precedes_request: If True on any rank, the snapshot is only checked.
         """
-        non_finite_key = None if memory_problem else store.non_finite_key()
+        non_finite_key = None if memory_problem else first_non_finite(store.copies)
         vote = SnapshotVote(
             out_of_memory=bool(memory_problem),
             non_finite=bool(non_finite_key),

@@ -30,13 +30,13 @@ _HARMLESS_IF = "the loop replaces it before using it, or both act alike"
 class ClassCheck:
     """Compares the classes when a state is loaded, and refuses a switch before the next step."""
 
-    def __init__(self, messages: Messages, *, refuses_switches: bool) -> None:
+    def __init__(self, messages: Messages, *, refuses_switches: bool, has_shown_progress: bool) -> None:
         self._messages = messages
         self._refuses_switches = refuses_switches
         #: The objects that have received the state of a later class, each with its refusal.
         self._switches: list[tuple[weakref.ref[Any], str]] = []
         #: Whether the program has seen saved values, from which it may choose the classes of its later entries.
-        self.has_shown_progress = False
+        self.has_shown_progress = has_shown_progress
         #: The class that the set-up would build again for each optimizer and scheduler, by the name of its entry.
         self.built: dict[str, type] = {}
         #: The classes of the objects that the current epoch's prologue has assigned.
@@ -67,8 +67,7 @@ class ClassCheck:
         while self._switches:
             reference, refusal = self._switches.pop()
             if id(reference()) in saved_ids_of(entries):
-                self._messages.refuse_mistake(_mistake(reference()), refusal, harmless_if=_HARMLESS_IF)
-                self._messages.raise_refusal()
+                self._messages.refuse_at_once(_mistake(reference()), refusal, harmless_if=_HARMLESS_IF)
 
         for name, built_class in self.built.items():
             value = next(group[name] for group in entries if name in group)

@@ -70,7 +70,7 @@ class ResizeCheck:
                 " divided optimizer'"
             )
 
-    def adapt(self, structure: Structure, *, may_reset_per_rank: bool) -> None:
+    def adapt(self, structure: Structure) -> None:
         """Remove `per_rank` from a structure of another world size, or raise `StateError` if it can't be loaded."""
         if structure.divided_optimizers:
             raise StateError(
@@ -87,7 +87,7 @@ class ResizeCheck:
             )
             # The program may have unfrozen or added a parameter since `reject_training_in_per_rank` was called.
             has_trained_parameters = bool(_trained_keys(structure.properties, structure.per_rank))
-            if has_trained_parameters or not may_reset_per_rank:
+            if has_trained_parameters or not can_resize():  # Only an elastic run resets these entries.
                 raise StateError(f"{problem}. Continue with {structure.world_size} ranks")
             self._messages.warn(f"{problem}. They keep their initial values, and all other entries are loaded")
             structure.per_rank = {}

@@ -97,8 +97,7 @@ class LoaderComparison:
         """Raise `StateError` if this is a new run that doesn't accept other data."""
         if refuses("data", ignored=self._messages.ignored):
             harmless_if = "the saved training should be kept despite this change"
-            self._messages.refuse_mistake("data", f"{problem}. {FRESH_START_ADVICE}", harmless_if=harmless_if)
-            self._messages.raise_refusal()
+            self._messages.refuse_at_once("data", f"{problem}. {FRESH_START_ADVICE}", harmless_if=harmless_if)
 
     def _describe(self, dataset: Any) -> Table:
         """Return the rows of a data set, except those that a resume changes, because an entry is part of it."""
@@ -115,14 +114,13 @@ class LoaderComparison:
 
     def _require_same_order(self, table: Table, *, of_rank_1: Table) -> None:
         if data.find_other_data(of_rank_1, saved=table, is_finished=False) is not None:
-            self._messages.refuse_mistake(
+            self._messages.refuse_at_once(
                 "data",
                 "rank 0 and rank 1 have other samples at the same indices, so an epoch would repeat some samples and"
                 " miss others. Give all ranks the whole data set in one order: sort any set or list of files, as in"
                 " sorted(set(ids)), and seed any shuffle or random data",
                 harmless_if="each rank has its own data on purpose",
             )
-            self._messages.raise_refusal()
 
     def _require_disjoint_subsets(self, subsets: list[Any], *, rank_0_splits: list[str], is_divided: bool) -> None:
         """Refuse subsets that differ between the ranks, unless they are shards, which have no sample in common."""
@@ -133,10 +131,9 @@ class LoaderComparison:
             for subset, split, own, of_rank_0 in zip(subsets, rank_0_splits, indices, rank_0_indices, strict=False)
         )
         if any(self._peers.gather(overlaps and is_divided)):
-            self._messages.refuse_mistake(
+            self._messages.refuse_at_once(
                 "data",
                 "the ranks have different Subsets, so one rank would train on the held-out samples of another. Call"
                 " torch.manual_seed(0) inside the rank's function or script, before the split",
                 harmless_if="each rank has its own data on purpose",
             )
-            self._messages.raise_refusal()

@@ -51,8 +51,7 @@ def _read(key: str, value: Any, *, parent_ids: tuple[int, ...]) -> Iterator[tupl
     elif is_comparable(value):
         yield key, _to_json(value)
     elif tree.is_container(value):
-        items = tree.items_of(value)
-        pairs = items.items() if isinstance(items, dict) else enumerate(items)
+        pairs = tree.pairs_of(tree.items_of(value))
         for name, item in (*pairs, *tree.attributes_of(value).items()):
             if name not in _OTHER_ITEMS:
                 yield from _read(f"{key}.{name}", item, parent_ids=parent_ids)

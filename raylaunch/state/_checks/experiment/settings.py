@@ -132,8 +132,7 @@ def refuse(problem: str, messages: Messages, *, is_driven: bool) -> None:
         advice = 'To accept the new settings, pass ignore_warnings=["settings"] to Snapshots or train'
         raise StateError(f"{problem}. {FRESH_START_ADVICE}, or another output_dir for Trainer. {advice}")
     harmless_if = "the saved weights should continue with the new settings"
-    messages.refuse_mistake("settings", f"{problem}. {FRESH_START_ADVICE}", harmless_if=harmless_if)
-    messages.raise_refusal()
+    messages.refuse_at_once("settings", f"{problem}. {FRESH_START_ADVICE}", harmless_if=harmless_if)
 
 
 def _shorten(fields: list[str], *, other: list[str]) -> str:

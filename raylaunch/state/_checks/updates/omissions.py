@@ -53,6 +53,7 @@ class OmissionCheck:
     Args:
         entries: The live dicts of the entries.
         messages: Records the refusal.
+        is_enabled: Whether to check anything. Otherwise, the object only notes that an optimizer has stepped.
         searches: Whether to search Python's objects, which can take a few tenths of a second.
         after_update: Receives each optimizer that has updated the entries.
     """
@@ -62,10 +63,11 @@ class OmissionCheck:
         entries: list[dict[str, object]],
         *,
         messages: Messages,
+        is_enabled: bool,
         searches: bool,
         after_update: Callable[[Optimizer], None],
     ) -> None:
-        self.is_enabled = True
+        self._is_enabled = is_enabled
         #: Whether any optimizer has stepped in the current step.
         self.optimizer_has_stepped = False
         #: Whether an optimizer has updated the entries in the current step.
@@ -97,13 +99,13 @@ class OmissionCheck:
         _open_checks.add(self)
 
     def begin(self) -> None:
-        if self.is_enabled and self._searches:
+        if self._is_enabled and self._searches:
             self._first_ids = saved_ids_of(self.entries)
 
     def watch_gradient(self, parameters: list[Tensor]) -> None:
         """Refuse the next update if it uses the gradients that these parameters have at the end of this step."""
         trained = [parameter for parameter in parameters if parameter.requires_grad]
-        if trained and self.is_enabled:
+        if trained:
             self._left_gradient = LeftGradient(trained[0])
 
     def close(self) -> None:
@@ -128,7 +130,7 @@ class OmissionCheck:
     def after_optimizer_step(self, optimizer: Optimizer) -> None:
         """Record a refusal if the optimizer or one of its schedulers isn't saved."""
         self.optimizer_has_stepped = True
-        if not self.is_enabled:
+        if not self._is_enabled:
             self.has_updated_entries = True
             return
         if self._left_gradient is not None and self._left_gradient.is_used_by(optimizer):

@@ -45,7 +45,8 @@ class UnusedStateCheck:
 
         self._updates[optimizer] = self._updates.get(optimizer, 0) + 1
         if self._updates[optimizer] > WARM_UP_UPDATES:
-            self._messages.refuse_mistake(
+            # No boundary will follow.
+            self._messages.refuse_at_once(
                 "loop",
                 "an optimizer keeps updating the entries outside of the State's loop, so these steps aren't saved, and"
                 " a restart would repeat them. Replace range(n) with state.steps(n), or use state.epochs with"
@@ -53,7 +54,6 @@ class UnusedStateCheck:
                 harmless_if="the State's loop begins later, as after a search for the learning rate, or the program"
                 " calls state.save() itself",
             )
-            self._messages.raise_refusal()  # No boundary will follow.
 
     def cancel(self) -> None:
         if self in _pending_checks:

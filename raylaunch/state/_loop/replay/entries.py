@@ -82,13 +82,13 @@ class EntryBackup:
         try:
             restoration = Restoration(structure, traversal, contents.describer, keys_by_memory=keys_by_memory)
         except StateError as error:
-            messages.refuse_mistake(
+            # The entries are spoiled, so nothing is saved.
+            messages.refuse_at_once(
                 "epoch_start",
                 "the code above the loop over the loader has run again after the resume, and has changed the structure"
                 f" of an entry, so the saved state doesn't fit: {error}. Make this change before you create the State",
                 harmless_if="this code may take effect twice",
             )
-            messages.raise_refusal()  # The entries are spoiled, so nothing is saved.
             self._fill({})
         else:
             self._fill(restoration.targets)

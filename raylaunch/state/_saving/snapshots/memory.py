@@ -42,7 +42,7 @@ import torch
 from raylaunch._client import NodeMemory, can_resize, free_memory
 from raylaunch._context import Context
 from raylaunch.state._entries.captured import CapturedState
-from raylaunch.state._entries.tensors import Chunk, first_non_finite, shard_coordinates, text_digest
+from raylaunch.state._entries.tensors import Chunk, shard_coordinates, text_digest
 from raylaunch.state._format import Sharding
 from raylaunch.state._run.peers import PeerGroup
 from raylaunch.state._saving.candidates import (
@@ -96,7 +96,6 @@ class SnapshotStore:
         self._ordinal = ordinal
         self._generation = context.generation
         self._node_rank = context.node_rank
-        self._can_resize = can_resize()
         self._peers = peers
 
         node_ranks = peers.gather(self._node_rank)
@@ -128,9 +127,7 @@ class SnapshotStore:
         # If the agent dies at this moment, the ranks on this node may have opened different parts. A part is usable
         # only if all of these ranks have opened it.
         names_by_rank = peers.gather(list(self._earlier_parts))
-        self._loadable_names = set(self._earlier_parts)
-        for rank in self._ranks_on_node:
-            self._loadable_names.intersection_update(names_by_rank[rank])
+        self._loadable_names = set.intersection(*(set(names_by_rank[rank]) for rank in self._ranks_on_node))
         #: The labels of the earlier parts on all nodes.
         self._labels: list[PartLabel] = []
         #: The names of the earlier parts that are kept until a newer snapshot or checkpoint is committed.
@@ -149,7 +146,7 @@ class SnapshotStore:
         shard_digests = self._peers.gather(text_digest(coordinates) if shardings else None)
         if None in shard_digests:
             return
-        self._shard_part_indices = shard_part_indices(shard_digests, self._node_ranks, can_resize=self._can_resize)
+        self._shard_part_indices = shard_part_indices(shard_digests, self._node_ranks, can_resize=can_resize())
         if self._shard_part_indices:
             self._replicated_shardings = list(set(shardings.values()))
 
@@ -191,10 +188,6 @@ class SnapshotStore:
         self._layouts[role] = layout
         part = self._ensure_part(role, layout.size(structure))
         self.copies += part.fill(chunks, layout, structure)
-
-    def non_finite_key(self) -> str | None:
-        """Return the key of a copied parameter or optimizer state that contains NaN or infinity, or None."""
-        return first_non_finite(self.copies)
 
     def pin_error(self) -> int:
         """Return CUDA's error code if a part couldn't be pinned, or 0 (cudaSuccess)."""
