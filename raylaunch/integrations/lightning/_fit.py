@@ -226,7 +226,7 @@ class FitHandler:
 
         progress = self._saved_progress
         is_state_newer = prefers_state(saved_state, checkpoint_step)
-        if progress is not None and is_state_newer and not self._goes_back(progress):
+        if progress is not None and is_state_newer and (has_snapshot or not self._goes_back(progress)):
             if can_skip_checkpoint:
                 self._request = progress.request
             elif self._request is not None and progress.global_step > checkpoint_step:
@@ -263,8 +263,7 @@ class FitHandler:
         """Return whether the user has chosen the loaded checkpoint instead of the training that State has saved."""
         is_latest = is_last_checkpoint(self._trainer, self._user_ckpt_path)
         is_new = is_new_choice(self._request, saved_request=progress.request, run_id=progress.run_id)
-        has_snapshot = self._saved_state is not None and self._saved_state.in_memory
-        return is_new and not is_latest and not has_snapshot
+        return is_new and not is_latest
 
     def _check_fallback_settings(self, restore_training_state: Callable[[], None]) -> None:
         """Compare the hyperparameters. By now, every strategy has created the optimizers and read the checkpoint."""

@@ -91,9 +91,8 @@ def trainer_fallback_reason(trainer: Any) -> str | None:
     if not has_plain_strategy(trainer):
         return f"State can't save the model of {type(trainer.strategy).__name__}"
 
-    for callback in trainer.callbacks:
-        if is_instance_by_name(callback, "StochasticWeightAveraging", "ModelPruning"):
-            return f"{type(callback).__name__} rebuilds parts of the training while it runs"
+    if callbacks := find_callbacks(trainer, "StochasticWeightAveraging", "ModelPruning"):
+        return f"{type(callbacks[0]).__name__} rebuilds parts of the training while it runs"
     return None
 
 

@@ -352,10 +352,8 @@ def _complete_checkpoints(output_dir: str) -> Iterator[TrainerCheckpoint]:
         if suffix.isdecimal():
             steps_by_directory[directory] = int(suffix)
 
-    for directory in sorted(steps_by_directory, key=lambda path: steps_by_directory[path], reverse=True):
-        checkpoint = read_checkpoint(directory)
-        if checkpoint is not None:
-            yield checkpoint
+    directories = sorted(steps_by_directory, key=lambda path: steps_by_directory[path], reverse=True)
+    yield from filter(None, map(read_checkpoint, directories))
 
 
 def prune_checkpoints(directory: str, *, keep: int) -> None:
@@ -373,6 +371,6 @@ def prune_checkpoints(directory: str, *, keep: int) -> None:
                 shutil.rmtree(path, ignore_errors=True)
 
 
-def record_layout(state: Any, layout: StepLayout, *, counts: Counts) -> None:
-    state.stateful_callbacks[_LAYOUT_KEY] = asdict(layout)
-    state.stateful_callbacks[COUNTS_KEY] = counts
+def layout_records(layout: StepLayout, *, counts: Counts) -> dict[str, Any]:
+    """Return the items of `TrainerState.stateful_callbacks` with which Trainer's checkpoints record the layout."""
+    return {_LAYOUT_KEY: asdict(layout), COUNTS_KEY: counts}

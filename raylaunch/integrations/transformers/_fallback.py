@@ -25,7 +25,6 @@ from raylaunch._internal.failures.errors import StateError
 from raylaunch.integrations._attributes import missing_attributes, override_attributes
 from raylaunch.integrations._calls import begin_fallback, cleanup_directories, inherit_directories
 from raylaunch.integrations._common import warn_once
-from raylaunch.integrations._counts import Counts
 from raylaunch.integrations._fallback import (
     SETTINGS_KEY,
     FallbackSaver,
@@ -52,8 +51,8 @@ from raylaunch.integrations.transformers._checkpoints import (
     identify_request,
     is_out_of_patience,
     is_stopped_at,
+    layout_records,
     prune_checkpoints,
-    record_layout,
     record_stop,
     reject_missing_checkpoint,
 )
@@ -156,11 +155,12 @@ def train_with_checkpoints(
 
     callback = _FallbackCallback(
         trainer,
-        layout=initial_layout,
-        counts=counts,
-        settings=settings,
+        records={
+            **layout_records(initial_layout, counts=counts),
+            SETTINGS_KEY: settings,
+            BRANCH_KEY: {"name": branch.name, "data_digest": {size_key: table}, "seeds": seeds},
+        },
         is_resumed=is_from_raylaunch,
-        branch={"name": branch.name, "data_digest": {size_key: table}, "seeds": seeds},
         check_program=check_program,
         write_branch=functools.partial(branch.write, directory, new_start=checkpoint if is_abandoning else None),
     )
@@ -341,29 +341,22 @@ class _FallbackCallback(TrainerCallback):  # type: ignore[misc]
         self,
         trainer: Any,
         *,
-        layout: StepLayout,
-        counts: Counts,
-        settings: dict[str, Any],
+        records: dict[str, Any],
         is_resumed: bool,
-        branch: dict[str, Any],
         check_program: Callable[[int], None],
         write_branch: Callable[[], None],
     ) -> None:
         self._trainer = trainer
-        self._branch = branch
+        #: The items that the checkpoints contain in `TrainerState.stateful_callbacks`.
+        self._records = records
         self._check_program = check_program
         self._write_branch = write_branch
-        self._layout = layout
-        self._counts = counts
-        self._settings = settings
         self._restores_callbacks = is_resumed and not missing_attributes(trainer, "callback_handler.callbacks")
 
     def on_train_begin(self, _args: Any, state: Any, _control: Any, **_: Any) -> None:
         """Record the layout and the settings, and restore the callbacks' states, such as early stopping's counter."""
         self._check_program(state.max_steps)
-        record_layout(state, self._layout, counts=self._counts)
-        state.stateful_callbacks[SETTINGS_KEY] = self._settings
-        state.stateful_callbacks[BRANCH_KEY] = self._branch
+        state.stateful_callbacks.update(self._records)
         self._write_branch()  # Only now is it certain that Trainer can load the checkpoint.
         if self._restores_callbacks:
             restore_callbacks(self._trainer, state.stateful_callbacks)

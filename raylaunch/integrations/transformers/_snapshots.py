@@ -26,7 +26,7 @@ from raylaunch.integrations._metrics import find_metrics, load_metrics, save_met
 from raylaunch.integrations._pretrained import pretrained_keys
 from raylaunch.integrations._starting_point import check_same_data, refuse_lowered_limit
 from raylaunch.integrations.transformers import _support
-from raylaunch.integrations.transformers._checkpoints import is_out_of_patience, record_layout
+from raylaunch.integrations.transformers._checkpoints import is_out_of_patience, layout_records
 from raylaunch.integrations.transformers._contents import (
     StartingPoint,
     TrainerProgress,
@@ -295,7 +295,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
                 )
         elif start.checkpoint is not None and start.checkpoint.layout is not None:
             restore_callbacks(trainer, state.stateful_callbacks)
-        record_layout(state, start.layout, counts=self._counts)
+        state.stateful_callbacks.update(layout_records(start.layout, counts=self._counts))
 
     def _create_state(self, objects: Mapping[str, Any]) -> DrivenState:
         """Create the State from the objects that Trainer passes to its callbacks. This loads any saved state."""

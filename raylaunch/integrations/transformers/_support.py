@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import dis
 import itertools
-from collections.abc import Iterator, Mapping, Sized
+from collections.abc import Mapping, Sized
 from typing import Any
 
 import torch
@@ -247,11 +247,10 @@ def may_read_exported_model(trainer: Any) -> bool:
     return not has_second_copy or not packages <= {"transformers", "trl"}
 
 
-@contextlib.contextmanager
 def skip_training_if_finished(
     trainer: Any, step: int, *, is_stopped: bool, path: str | None, saved_at: float
-) -> Iterator[None]:
-    """Make Trainer run zero epochs if the resumed training run is already over.
+) -> contextlib.AbstractContextManager[None]:
+    """Return a context in which Trainer runs zero epochs if the resumed training run is already over.
 
     Once Trainer has entered an epoch, it runs at least one step before it checks whether to stop.
     """
@@ -272,5 +271,4 @@ def skip_training_if_finished(
         )
         return (0, *other_values, max_steps)
 
-    with override_attributes(trainer, set_initial_training_values=initial_values):
-        yield
+    return override_attributes(trainer, set_initial_training_values=initial_values)
