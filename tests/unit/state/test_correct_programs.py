@@ -8,19 +8,32 @@ import pytest
 import torch
 
 import raylaunch
+from tests.frameworks import correct_programs as with_frameworks
 from tests.helpers.five_ways import Harness, Program, Way, cases
-from tests.unit.state.correct_programs import MODULES, PROGRAMS
+from tests.unit.state import correct_programs as with_plain_state
 
-QUICK = ["vocabulary_and_padded_tokens", "data_set_from_a_restored_number"]
+
+def cases_of(package, *, quick, marks=()):
+    return [
+        pytest.param(package, *case.values, marks=[*case.marks, *marks], id=case.id)
+        for case in cases(package.PROGRAMS, quick=quick)
+    ]
+
+
+CASES = [
+    *cases_of(with_plain_state, quick=["vocabulary_and_padded_tokens", "data_set_from_a_restored_number"]),
+    *cases_of(with_frameworks, quick=["trainer_with_lora"], marks=[pytest.mark.frameworks]),
+]
 
 
 @pytest.fixture(scope="module")
-def harness(tmp_path_factory):
-    with contextlib.closing(Harness(tmp_path_factory.mktemp("programs"), MODULES)) as harness:
+def harness(request, tmp_path_factory):
+    """Return the harness for a package of programs. Its forkservers import only what that package needs."""
+    with contextlib.closing(Harness(tmp_path_factory.mktemp("programs"), request.param.MODULES)) as harness:
         yield harness
 
 
-@pytest.mark.parametrize(("program", "way"), cases(PROGRAMS, quick=QUICK))
+@pytest.mark.parametrize(("harness", "program", "way"), CASES, indirect=["harness"])
 def test_a_correct_program_gets_the_weights_of_its_undisturbed_run(harness, program, way):
     verdict = harness.judge(program, way)
     assert verdict.is_right, verdict.text
@@ -42,6 +55,7 @@ def forgets_a_variable(job):
 
 
 @pytest.mark.nightly
+@pytest.mark.parametrize("harness", [with_plain_state], ids=["plain"], indirect=True)
 @pytest.mark.parametrize("way", [Way.RESTARTED, Way.REQUEUED, Way.RESIZED])
 def test_the_harness_notices_a_wrong_resume(harness, way):
     verdict = harness.judge(Program(__name__, "forgets_a_variable"), way)
