@@ -134,9 +134,10 @@ def run(
             Planned restarts, which add workers or move off a node that Ray is draining, don't count. "auto" selects
             the default that is described above.
         datasets: Ray Data datasets, by name. Each dataset is split evenly among the ranks of a generation. A rank
-            obtains its shard from `Context.get_dataset_shard`. A value may also be a pair `(dataset, function)`, which
-            stands for `function(dataset)`. An epoch that `State.loader` resumes then passes only its untrained rows
-            through the function's steps. These steps must be lazy, and must keep the id of each row.
+            obtains its shard from `Context.get_dataset_shard`. A value may also be a pair `(dataset, function)`.
+            raylaunch then calls `function(dataset)`, and splits the dataset that this call returns. If `State.loader`
+            resumes an epoch, only the untrained rows pass through the function's steps. These steps must be lazy, and
+            must keep the id of each row.
         on_report: A callback that receives a `Report` whenever a rank calls `Context.report`. It runs in the thread
             that called `run`.
         resources_per_worker: The Ray resources to reserve for each worker, such as `{"CPU": 4}`. The default is one
