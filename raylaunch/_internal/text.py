@@ -45,6 +45,12 @@ def function_name(fn: Any) -> str:
     return str(getattr(fn, "__name__", None) or type(fn).__name__)
 
 
+def list_first(names: Sequence[str], limit: int, *, more: str = "more") -> str:
+    """Return the first `limit` names and a count of the others, as in "a, b and 3 more"."""
+    text = ", ".join(names[:limit])
+    return text if len(names) <= limit else f"{text} and {len(names) - limit} {more}"
+
+
 def shorten(text: str, limit: int) -> str:
     """Return at most `limit` characters of a text. A shortened text ends with an ellipsis."""
     return text if len(text) <= limit else f"{text[: limit - 3]}..."

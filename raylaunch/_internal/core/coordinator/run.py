@@ -141,6 +141,12 @@ class StepStatistics:
         last_repeated_step = min(event.step, self.earlier_highest)
         return max(0, last_repeated_step - initial_step)
 
+    @property
+    def is_only_in_memory(self) -> bool:
+        """Whether the program uses `State`, and has no checkpoint yet."""
+        saved = self.saved()
+        return saved is not None and saved.checkpoint_step is None
+
     def saved(self) -> Saved | None:
         """Return a summary of the program's snapshots and checkpoints, or None if the program doesn't use `State`."""
         if self.latest is None or self.latest.saved is None:

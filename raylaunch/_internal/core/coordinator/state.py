@@ -312,6 +312,12 @@ class CoordinatorState:
         self.generation = self.generation.summary()
         self.kill(members, ending=ending, delay=kill_delay)
 
+    def poll_time(self, at: float) -> bool:
+        """Return whether a time has come. If not, request a `Tick` for that time."""
+        if self.now < at:
+            self.output.wake_at(at)
+        return self.now >= at
+
     def enter(self, phase: Phase) -> None:
         """Change the phase. `Coordinator.handle` checks the change against `TABLE`."""
         self.output.phases.append(phase)

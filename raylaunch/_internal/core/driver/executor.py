@@ -46,6 +46,7 @@ from raylaunch._internal.core.system.masking import without_values
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._internal.private_apis import ray_private
+from raylaunch._internal.text import list_first
 
 logger = logging.getLogger("raylaunch")
 
@@ -349,10 +350,8 @@ class Executor:
 
         unlabeled_nodes = [names[node] for node, domain in domains.items() if not domain]
         if unlabeled_nodes:
-            location = f"node {unlabeled_nodes[0]}"
-            if len(unlabeled_nodes) > 1:
-                location += f" and {len(unlabeled_nodes) - 1} more"
-            logger.warning("topology_label: %s is missing on %s; such nodes count as one domain", label, location)
+            location = list_first(unlabeled_nodes, limit=1)
+            logger.warning("topology_label: %s is missing on node %s; such nodes count as one domain", label, location)
 
     def _release_bundles(self, command: ReleaseBundles) -> None:
         for group_id in command.groups:

@@ -113,9 +113,7 @@ def _reason_to_exclude(state: CoordinatorState, node_id: str, incident: Incident
 
 def _holds_all_training(state: CoordinatorState, incident: Incident) -> bool:
     """Return whether `State` has saved only snapshots, and no second node has a copy of them."""
-    saved = state.run.progress.steps.saved()
-    is_only_in_memory = saved is not None and saved.checkpoint_step is None
-    return is_only_in_memory and len(incident.member_nodes()) == 1
+    return state.run.progress.steps.is_only_in_memory and len(incident.member_nodes()) == 1
 
 
 def cuda_delayed(state: CoordinatorState, event: CudaDelayed) -> None:
@@ -211,10 +209,8 @@ def review_exclusions(state: CoordinatorState) -> None:
     """Readmit the nodes whose exclusion has expired, or all excluded nodes if the run lacks capacity without them."""
     for node_id in sorted(state.cluster.unhealthy_nodes):
         node = state.cluster.nodes[node_id]
-        if state.now >= node.unhealthy_until:
+        if state.poll_time(node.unhealthy_until):
             _readmit(state, node, reason="its exclusion has expired")
-        else:
-            state.output.wake_at(node.unhealthy_until)
 
     lacks_capacity = state.phase is Phase.RENDEZVOUS and state.rendezvous.shortage is Shortage.CAPACITY
     if lacks_capacity and state.now >= state.rendezvous.shortage_began_at + REPLACEMENT_WAIT_SECONDS:

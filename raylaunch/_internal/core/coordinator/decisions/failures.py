@@ -327,10 +327,8 @@ def settle(state: CoordinatorState, incident: Incident) -> None:
 
 def settle_due_incidents(state: CoordinatorState) -> None:
     for incident in tuple(state.run.incidents.open):
-        if state.now >= incident.settle_at:
+        if state.poll_time(incident.settle_at):
             settle(state, incident)
-        else:
-            state.output.wake_at(incident.settle_at)
 
 
 def attribute_to_node(state: CoordinatorState, node: str) -> None:

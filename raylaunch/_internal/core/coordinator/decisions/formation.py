@@ -185,8 +185,7 @@ def form_or_wait(state: CoordinatorState) -> None:
         StartTimeoutError: `timeouts.start` has expired.
     """
     rendezvous = state.rendezvous
-    if state.now < rendezvous.began_at:  # The backoff hasn't expired yet.
-        state.output.wake_at(rendezvous.began_at)
+    if not state.poll_time(rendezvous.began_at):  # The backoff hasn't expired yet.
         return
     if state.run.incidents.recovering and exclusion.may_exclude_soon(state):
         return  # The incident will soon be settled, and may exclude a node that this generation would use.
@@ -271,9 +270,7 @@ def _form_after_last_call(state: CoordinatorState, usable_count: int) -> None:
     if state.generation.number == 0 and state.cluster.growth_pending > 0:
         deadline = max(deadline, rendezvous.growth_requested_at + timeouts.last_call)
 
-    if state.now < deadline:
-        state.output.wake_at(deadline)
-    else:
+    if state.poll_time(deadline):
         _form_generation(state)
 
 
@@ -412,8 +409,7 @@ def log_forming(state: CoordinatorState) -> None:
 
 def _log_waiting(state: CoordinatorState, *, seconds_left: float) -> None:
     reminder = state.rendezvous.reminder
-    if state.now < reminder.due_at:  # Building the message is too expensive to do for every event.
-        state.output.wake_at(reminder.due_at)
+    if not state.poll_time(reminder.due_at):  # Building the message is too expensive to do for every event.
         return
 
     lacks_capacity = state.rendezvous.shortage is Shortage.CAPACITY
@@ -447,10 +443,7 @@ def _is_launching(state: CoordinatorState) -> bool:
 def _waits_quietly(state: CoordinatorState) -> bool:
     """Return whether a launch is too young for a message about its workers. If so, request a `Tick` for later."""
     quiet_until = state.rendezvous.began_at + QUIET_LAUNCH_SECONDS
-    is_quiet = _is_launching(state) and state.now < quiet_until
-    if is_quiet:
-        state.output.wake_at(quiet_until)
-    return is_quiet
+    return _is_launching(state) and not state.poll_time(quiet_until)
 
 
 def _log_if_due(state: CoordinatorState, reminder: Reminder, message: str, *, shortage: bool = False) -> None:

@@ -115,9 +115,7 @@ def poll_exit(state: CoordinatorState, deadline: Deadline, *, advice: str = "") 
             state.log(f"waiting for {awaited}{advice}", Level.WARNING)
         state.output.wake_at(deadline.reminder_at)
 
-    if state.now < deadline.at:
-        state.output.wake_at(deadline.at)
-    return state.now >= deadline.at
+    return state.poll_time(deadline.at)
 
 
 def busy_ranks(state: CoordinatorState) -> list[int]:

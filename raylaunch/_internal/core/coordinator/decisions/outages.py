@@ -33,6 +33,7 @@ from raylaunch._internal.options.timeouts import (
     MAX_RETRANSMISSION_SECONDS,
     OUTAGE_ADVICE,
 )
+from raylaunch._internal.text import list_first
 
 #: The coordinator waits this much longer than a node that is cut off, because the two sides may notice the outage up
 #: to a second apart.
@@ -147,10 +148,8 @@ def _log_wait(state: CoordinatorState, node: Node, event: events.NodeUnreachable
         return
     cluster.outage_logged_at = state.now
 
-    other_nodes = [cluster.nodes[node_id] for node_id in cluster.outages if node_id != node.id]
-    hosts = ", ".join(cluster.name_of(each.id) for each in [node, *other_nodes][:MAX_LISTED_HOSTS])
-    if len(cluster.outages) > MAX_LISTED_HOSTS:
-        hosts += f" and {len(cluster.outages) - MAX_LISTED_HOSTS} more hosts"
+    other_names = [cluster.name_of(node_id) for node_id in cluster.outages if node_id != node.id]
+    hosts = list_first([cluster.name_of(node.id), *other_names], MAX_LISTED_HOSTS, more="more hosts")
     problem = f"no answer from {hosts} for {event.seconds:.0f} s"
     if event.accepted:
         problem += ", although connections succeed: the host may be frozen, or a cut may have just ended"
@@ -193,8 +192,7 @@ def end_past_outages(state: CoordinatorState) -> None:
     cluster = state.cluster
     for node_id, outage in list(cluster.outages.items()):
         node = cluster.nodes[node_id]
-        if state.now < outage.ends_at:
-            state.output.wake_at(outage.ends_at)
+        if not state.poll_time(outage.ends_at):
             continue
         was_logged = math.isfinite(cluster.outage_logged_at)
         cluster.end_outage(node)
@@ -210,10 +208,9 @@ def delays_rendezvous(state: CoordinatorState) -> bool:
     """Return whether the next generation must wait, either for a probe of the nodes or for ranks that are cut off."""
     deadlines = [outage.deadline for outage in state.cluster.outages.values() if outage.cuts_off_ranks]
     deadline = max([state.rendezvous.probe_deadline, *deadlines])
-    if state.now >= deadline:
+    if state.poll_time(deadline):
         return False
     state.rendezvous.pause_timeouts(state.now)
-    state.output.wake_at(deadline)
     return True
 
 

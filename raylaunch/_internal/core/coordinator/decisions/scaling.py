@@ -129,8 +129,7 @@ def _retry_minimum_group(state: CoordinatorState) -> None:
     retry_at = state.placement.retry_at
     if retry_at is None:
         return
-    if state.now < retry_at:
-        state.output.wake_at(retry_at)
+    if not state.poll_time(retry_at):
         return
 
     state.placement.schedule_retry(None)
@@ -437,10 +436,7 @@ def _poll_new_bundles(state: CoordinatorState, plan: PlannedChange, *, is_drain:
     """Return whether all new bundles are ready, or the wait for them is over. If not, request a `Tick`."""
     is_growth = plan.reason == GROWTH_REASON and not is_drain
     batch_until = plan.planned_at + (GROWTH_BATCH_SECONDS if is_growth else BATCH_SECONDS)
-    if state.cluster.unoccupied[BundleState.STARTING] and state.now < batch_until:
-        state.output.wake_at(batch_until)
-        return False
-    return True
+    return not state.cluster.unoccupied[BundleState.STARTING] or state.poll_time(batch_until)
 
 
 def _poll_spares(state: CoordinatorState, plan: PlannedChange) -> bool:
@@ -525,10 +521,7 @@ def _poll_restart_allowed(state: CoordinatorState) -> bool:
 
     assert state.generation.formed_at is not None, "only a running generation changes its size"
     earliest_time = state.generation.formed_at + state.spec.timeouts.min_generation_age
-    if state.now < earliest_time:
-        state.output.wake_at(earliest_time)
-        return False
-    return not _has_failing_spares(state)
+    return state.poll_time(earliest_time) and not _has_failing_spares(state)
 
 
 def _may_give_up_surplus(state: CoordinatorState) -> bool:
@@ -540,10 +533,8 @@ def _may_give_up_surplus(state: CoordinatorState) -> bool:
     if not cluster.unoccupied[BundleState.USABLE] or _staying_bundle_count(state) < state.spec.bounds.max_units:
         return False
     progress = state.run.progress
-    saved = progress.steps.saved()
-    is_only_in_memory = saved is not None and saved.checkpoint_step is None
     polls_for_notices = progress.steps.latest is not None and progress.steps.latest.answers_notices
-    if not (progress.exits_on_notice or polls_for_notices) or is_only_in_memory:
+    if not (progress.exits_on_notice or polls_for_notices) or progress.steps.is_only_in_memory:
         return False
     unused_bundles = [bundle for bundle in cluster.usable_bundles.values() if not bundle.occupied]
     return any(not cluster.nodes[bundle.node].exclusions for bundle in unused_bundles)
@@ -667,10 +658,7 @@ def _awaits_replacement(state: CoordinatorState, plan: PlannedChange) -> bool:
         if not (may_have_autoscaler and has_long_warning):
             deadline = min(deadline, plan.planned_at + BATCH_SECONDS)  # Ray fills an idle node within milliseconds.
 
-    if state.now >= deadline:
-        return False
-    state.output.wake_at(deadline)
-    return True
+    return not state.poll_time(deadline)
 
 
 def _save_before_termination(state: CoordinatorState) -> None:

@@ -24,6 +24,7 @@ from raylaunch._internal.core.coordinator.ranks import snapshot_holders
 from raylaunch._internal.core.coordinator.state import CoordinatorState
 from raylaunch._internal.core.protocol.commands import Level
 from raylaunch._internal.core.protocol.events import Growth
+from raylaunch._internal.text import list_first
 
 #: A request must wait this long before a run releases resources, because a shorter wait isn't worth a restart.
 PATIENCE_SECONDS = 60.0
@@ -45,8 +46,7 @@ _AVAILABLE_STATES = (BundleState.USABLE, BundleState.STARTING)
 
 def poll_blocked_run(state: CoordinatorState) -> str | None:
     """Return the name of the run for which this waiting run should release its workers now, if there is such a run."""
-    saved = state.run.progress.steps.saved()
-    is_only_in_memory = saved is not None and saved.checkpoint_step is None
+    is_only_in_memory = state.run.progress.steps.is_only_in_memory
     for wait in state.placement.waits(state.now, with_lapsed=False):
         is_newcomer = wait.request.is_younger and not wait.request.holds_workers
         if is_newcomer and _could_train_again(state):
@@ -54,7 +54,7 @@ def poll_blocked_run(state: CoordinatorState) -> str | None:
         # The run may continue on other nodes, so only a deadlock justifies the risk of losing all of its steps.
         if wait.request.needs_all and (wait.request.holds_workers or not is_only_in_memory):
             patience = DEADLOCK_SECONDS if wait.request.holds_workers else PATIENCE_SECONDS
-            if _poll_time(state, max(wait.since, state.rendezvous.shortage_began_at) + patience):
+            if state.poll_time(max(wait.since, state.rendezvous.shortage_began_at) + patience):
                 return wait.request.name
     return None
 
@@ -77,10 +77,10 @@ def _could_train_again(state: CoordinatorState) -> bool:
 def poll_handover(state: CoordinatorState) -> bool:
     """Return whether other jobs have had enough time to use the resources that the run has given back."""
     placement = state.placement
-    if not _poll_time(state, placement.gave_back_at + HANDOVER_SECONDS):
+    if not state.poll_time(placement.gave_back_at + HANDOVER_SECONDS):
         return False
     seconds = HANDOVER_SECONDS * placement.backoff_factor(state.now) / 2  # The first giving back sets the factor to 2.
-    return _poll_time(state, placement.gave_back_at + seconds) or _needs_replacement(state)
+    return state.poll_time(placement.gave_back_at + seconds) or _needs_replacement(state)
 
 
 def poll_probation(state: CoordinatorState) -> bool:
@@ -99,7 +99,7 @@ def poll_probation(state: CoordinatorState) -> bool:
         state.log(f"the run grows when no other job has asked for its new resources for {seconds:.0f} s")
     # Bundles that arrive one by one must not postpone the growth forever.
     began_at = min(max(placed_times), min(placed_times) + seconds)
-    return _poll_time(state, began_at + seconds)
+    return state.poll_time(began_at + seconds)
 
 
 def give_back_unused_groups(state: CoordinatorState) -> None:
@@ -127,7 +127,7 @@ def poll_owed_groups(state: CoordinatorState, *, have_ranks_exited: bool = False
         if any(group.bundles[0].node in state.cluster.abandoned_nodes for group in groups):
             continue  # The other job couldn't use that node either.
         needs_restart = have_ranks_exited or any(group.bundles[0].occupied for group in groups)
-        if not _poll_time(state, due_at) or (needs_restart and not _answers_notices(state, request.name)):
+        if not state.poll_time(due_at) or (needs_restart and not _answers_notices(state, request.name)):
             continue
 
         # If the snapshot allows only some of the groups, the next generation gives back the others.
@@ -154,9 +154,8 @@ def describe(owed: dict[Group, str]) -> str:
     """Return the reason for giving back, which the user and the ranks see."""
     if not owed:
         return "the ranks have exited for another job, but that job no longer waits or the checkpoint has failed"
-    first_name, *other_names = dict.fromkeys(owed.values())
-    others = f" and {len(other_names)} more" if other_names else ""
-    return f"{REASON} for {first_name}{others}"
+    names = list(dict.fromkeys(owed.values()))
+    return f"{REASON} for {list_first(names, limit=1)}"
 
 
 def _used_keys(state: CoordinatorState) -> set[BundleKey]:
@@ -227,10 +226,3 @@ def _keeps_all_steps(state: CoordinatorState, released: Collection[Group], *, ha
     is_complete = all(ring[index - 1] in holders or node in holders for index, node in enumerate(ring))
     are_holders_used = len(holders) <= state.fitting_units(len(bundle_nodes))
     return saved.snapshot_step is not None and is_complete and are_holders_used
-
-
-def _poll_time(state: CoordinatorState, at: float) -> bool:
-    """Return whether a time has come. If not, request a `Tick`."""
-    if state.now < at:
-        state.output.wake_at(at)
-    return state.now >= at

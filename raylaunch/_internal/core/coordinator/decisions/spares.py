@@ -76,8 +76,7 @@ def prepare_gradually(state: CoordinatorState) -> None:
     generation = state.generation
     if generation.spares_due_at is None:
         return
-    if state.now < generation.spares_due_at:
-        state.output.wake_at(generation.spares_due_at)
+    if not state.poll_time(generation.spares_due_at):
         return
 
     generation.schedule_spares(None)
