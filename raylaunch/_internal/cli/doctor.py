@@ -22,7 +22,6 @@ from typing import Any
 
 import ray
 import ray.exceptions
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch._api import run
 from raylaunch._deadlines import Deadline
@@ -39,6 +38,7 @@ from raylaunch._internal.core.driver.placement import node_names
 from raylaunch._internal.core.driver.script_mistakes import ALLOW
 from raylaunch._internal.core.system import cuda_driver
 from raylaunch._internal.core.system.paths import ray_session_directory
+from raylaunch._internal.core.system.pinned_calls import on_node
 from raylaunch._internal.core.system.run_folders import LOG_DIR
 from raylaunch._internal.core.system.temporary_env import environment
 from raylaunch._internal.core.system.timer import calling_if_slow
@@ -50,7 +50,7 @@ from raylaunch._internal.options.timeouts import Timeouts
 from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.driver import forget
 from raylaunch._internal.private_apis import ray_private
-from raylaunch._internal.text import plural
+from raylaunch._internal.text import list_first, plural
 from raylaunch._result import Report, RunResult
 
 #: Timeout for each check, in seconds.
@@ -164,11 +164,7 @@ def _check_this_machine() -> Iterator[Check]:
 def _check_connected_cluster() -> Iterator[Check]:
     _show_activity("waiting for the head and the nodes to answer")
     nodes = {node["NodeID"]: node for node in ray.nodes() if node["Alive"]}
-    probes: dict[str, Any] = {}
-    for node in nodes:
-        affinity = NodeAffinitySchedulingStrategy(node, soft=False)
-        probe: Any = ray.remote(NodeProbe)
-        probes[node] = probe.options(num_cpus=0, scheduling_strategy=affinity).remote()
+    probes = {node: on_node(node, NodeProbe).remote() for node in nodes}
     gpu_counts = {node: int(entry["Resources"].get("GPU", 0)) for node, entry in nodes.items()}
     host_names = node_names(list(nodes.values()))
     node_infos, errors = _gather(
@@ -590,11 +586,7 @@ def _group_by_problem(problems: Mapping[str, str]) -> str:
     nodes_by_problem: dict[str, list[str]] = defaultdict(list)
     for node_name, problem in problems.items():
         nodes_by_problem[problem].append(node_name)
-    texts = []
-    for problem, names in nodes_by_problem.items():
-        more = f" and {len(names) - MAX_NAMED_NODES} more" if len(names) > MAX_NAMED_NODES else ""
-        texts.append(f"{', '.join(names[:MAX_NAMED_NODES])}{more}: {problem}")
-    return "; ".join(texts)
+    return "; ".join(f"{list_first(names, MAX_NAMED_NODES)}: {problem}" for problem, names in nodes_by_problem.items())
 
 
 def _gigabytes(size: int) -> str:

@@ -27,6 +27,7 @@ from raylaunch._internal.core.protocol.events import Event
 from raylaunch._internal.core.protocol.record import FORMAT, read_header
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.paths import LOG_SUBDIRECTORY
+from raylaunch._internal.core.system.pinned_calls import on_node
 from raylaunch._internal.core.system.run_folders import ONLY_LOG_DIR, is_in_submission, journals_in, run_folder_of
 from raylaunch._internal.failures.endings import Ending
 from raylaunch._internal.failures.errors import ConfigError
@@ -192,11 +193,8 @@ def _fetch_other_submissions(run: RunStatus, copy_directory: str) -> None:
 
 def _on_drivers_node(run: RunStatus, function: Callable[..., T], *arguments: Any) -> T:
     import ray
-    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    task: Any = ray.remote(function)
-    strategy = NodeAffinitySchedulingStrategy(run.driver_node_id, soft=False)
-    answer = task.options(num_cpus=0, max_retries=0, scheduling_strategy=strategy).remote(*arguments)
+    answer = on_node(run.driver_node_id, function, max_retries=0).remote(*arguments)
     result: T = ray.get(answer, timeout=NODE_TIMEOUT)
     return result
 

@@ -18,7 +18,6 @@ from typing import Any
 
 import ray
 import ray.exceptions
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch._deadlines import Deadline
 from raylaunch._internal.cli.clusters import FoundCluster
@@ -30,6 +29,7 @@ from raylaunch._internal.core.driver.placement import node_names
 from raylaunch._internal.core.node.rank_output import Followers, Output, Source
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.paths import LOG_SUBDIRECTORY, log_root
+from raylaunch._internal.core.system.pinned_calls import on_node
 from raylaunch._internal.core.system.run_folders import rank_folder
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.plugins.status.coordinator import ENDED, RunStatus
@@ -212,11 +212,7 @@ class _ClusterLogReader:
             return ranks
         for node in ray.nodes():
             if node["Alive"] and node["NodeID"] not in self._readers:
-                strategy = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
-                reader: Any = ray.remote(LogReader)
-                self._readers[node["NodeID"]] = reader.options(num_cpus=0, scheduling_strategy=strategy).remote(
-                    *self._reader_arguments
-                )
+                self._readers[node["NodeID"]] = on_node(node["NodeID"], LogReader).remote(*self._reader_arguments)
         calls = {reader.find.remote(generation, ranks): node for node, reader in self._readers.items()}
         deadline = Deadline(NODE_TIMEOUT)
         while ranks and calls:

@@ -18,7 +18,6 @@ from typing import Any
 
 import ray
 import ray.exceptions
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch._deadlines import Deadline
 from raylaunch._internal.cli.node_errors import describe_node_error
@@ -27,6 +26,7 @@ from raylaunch._internal.core.coordinator.actor import Status
 from raylaunch._internal.core.coordinator.root_cause import format_ranks
 from raylaunch._internal.core.coordinator.state import Phase
 from raylaunch._internal.core.protocol.commands import Process
+from raylaunch._internal.core.system.pinned_calls import on_node
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.options.checks import check_integer
 from raylaunch._internal.plugins.profile.analysis import RankProfile, StepTimes, choose_extremes, compare_ranks
@@ -103,8 +103,7 @@ class _Nodes:
     def _start(self, node: str, workers: dict[int, Process]) -> Any:
         if self._is_local:
             return NodeProfiler(workers)
-        strategy = NodeAffinitySchedulingStrategy(node, soft=False)
-        return ray.remote(NodeProfiler).options(num_cpus=0, scheduling_strategy=strategy).remote(workers)
+        return on_node(node, NodeProfiler).remote(workers)
 
     def call(self, method: str, *arguments: Any, rank: int | None = None, timeout: float = TRACE_TIMEOUT) -> list[Any]:
         """Call a method on all nodes, or on the node of one rank, and return the results."""

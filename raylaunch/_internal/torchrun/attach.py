@@ -28,11 +28,11 @@ from typing import Any
 import ray
 import ray.cloudpickle
 import ray.exceptions
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, actor_name
 from raylaunch._internal.core.system.background import log_errors
+from raylaunch._internal.core.system.pinned_calls import on_node
 from raylaunch._internal.failures.errors import ConfigError, RunFailedError, RunInUseError, RunStoppedError
 from raylaunch._internal.job_cluster.identity import LaunchIdentity
 from raylaunch._internal.plugins.status.driver import end_key, outcome_key
@@ -70,10 +70,8 @@ class RunCompletion:
 
         The clocks of different hosts aren't comparable, so a Ray task reads the current time on the driver's node.
         """
-        on_driver_node = NodeAffinitySchedulingStrategy(self.node, soft=False)
-        clock_task: Any = ray.remote(_read_clock)
         try:
-            time_ref = clock_task.options(num_cpus=0, scheduling_strategy=on_driver_node).remote()
+            time_ref = on_node(self.node, _read_clock).remote()
             now: float = ray.get(time_ref, timeout=CLOCK_TIMEOUT)
         except ray.exceptions.RayError:
             return math.inf

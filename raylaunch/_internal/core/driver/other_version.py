@@ -13,9 +13,9 @@ from typing import Any
 
 import ray
 import ray.exceptions
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch._internal.core.node.ray_errors import CONSTRUCTOR_ERROR, INSTALLATION_ADVICE
+from raylaunch._internal.core.system.pinned_calls import on_node
 from raylaunch._internal.failures.causes import Cause
 from raylaunch._internal.failures.endings import Ending, EndKind
 from raylaunch._version import __version__
@@ -33,10 +33,9 @@ async def blame_other_version(ending: Ending, node: str | None = None, runtime_e
     if not has_constructor_failed or not ray.is_initialized():  # A task would initialize Ray again (Ray 2.60).
         return ending
 
+    node = node or ray.get_runtime_context().get_node_id()
     # Ray pickles a lambda by value, so the node needs no module of the driver's version.
-    task: Any = ray.remote(lambda: __import__("raylaunch").__version__)
-    strategy = NodeAffinitySchedulingStrategy(node or ray.get_runtime_context().get_node_id(), soft=False)
-    task = task.options(num_cpus=0, max_retries=0, scheduling_strategy=strategy, runtime_env=runtime_env)
+    task = on_node(node, lambda: __import__("raylaunch").__version__, max_retries=0, runtime_env=runtime_env)
     with contextlib.suppress(ray.exceptions.RayError, asyncio.TimeoutError):
         version = await asyncio.wait_for(task.remote(), TIMEOUT)
         if version != __version__:

@@ -20,4 +20,5 @@ time, so they are cheap to use in any process. They cover these independent topi
 - Thin wrappers. `cuda_driver.py` wraps libcuda, `background.py` and `hidden_threads.py` wrap
   background tasks and threads, `import_hooks.py` observes imports, and `versions.py` reads the libraries' versions.
   `timer.py` calls a function if a block takes unexpectedly long, and `host_names.py` resolves names.
+  `pinned_calls.py` starts a Ray task or actor on a chosen node.
 """
