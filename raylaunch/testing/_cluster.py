@@ -36,13 +36,13 @@ from raylaunch._internal.core.driver.loop import abandon_all_runs
 from raylaunch._internal.core.driver.signals import replace_handlers
 from raylaunch._internal.core.node.processes import find_marked, find_tree, kill_tree
 from raylaunch._internal.core.protocol.commands import Process
-from raylaunch._internal.core.protocol.rank_link import exit_record_path
+from raylaunch._internal.core.protocol.exit_record import locate_ranks
 from raylaunch._internal.core.rank.progress import wait_until
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.cuda_driver import gpu_uuids
 from raylaunch._internal.core.system.env import CUDA, FAKE_GPUS, NCCL_HOST_ID, NO_GPU_MASKS, device_order
 from raylaunch._internal.core.system.paths import log_root
-from raylaunch._internal.core.system.procfs import environ_of, open_files, own_process
+from raylaunch._internal.core.system.procfs import environ_of, own_process
 from raylaunch._internal.core.system.ray_limits import object_store_bytes, save_address_space
 from raylaunch._internal.core.system.temporary_env import environment, set_environment
 from raylaunch._internal.failures.errors import ConfigError
@@ -507,18 +507,9 @@ def _has_raylet_exited(node: Any) -> bool:
 def _rank_pid(worker: Process) -> int:
     """Return the pid of the process that runs a worker's rank.
 
-    Usually this is the worker itself. With `isolation="process"` or a script, the rank leads its own Unix session.
-    That process either has the worker's exit record open, or has the worker's token in its environment.
+    Usually this is the worker itself, but the rank of a script is a separate process.
     """
-    exit_record_name = exit_record_path("", worker).name
-    for process in psutil.process_iter():
-        with contextlib.suppress(psutil.Error, OSError):  # The process has exited, or belongs to another user.
-            if process.pid != worker.pid and os.getsid(process.pid) == process.pid:
-                open_file_names = {os.path.basename(path) for path in open_files(process.pid)}
-                token = process.environ().get("RAYLAUNCH_TOKEN", "")
-                if exit_record_name in open_file_names or token.endswith(f"-{worker.pid}-{worker.started}"):
-                    return int(process.pid)
-    return worker.pid
+    return next((pid for pid, _ in locate_ranks({0: worker}).values()), worker.pid)
 
 
 class ClusterCache:

@@ -15,7 +15,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Mapping
-from pathlib import Path
 
 import ray
 
@@ -24,6 +23,7 @@ from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.system import cuda_driver, shared_folders
 from raylaunch._internal.core.system.optional_files import read_or_empty
 from raylaunch._internal.core.system.paths import log_root
+from raylaunch._internal.core.system.procfs import status_fields
 from raylaunch._internal.core.system.versions import versions
 
 #: How long torch may take to count the GPUs, in seconds.
@@ -148,8 +148,7 @@ def _has_active_rdma_port() -> bool:
 def _lockable_memory() -> float:
     """Return how many bytes this process may lock. With CAP_IPC_LOCK, which Pods often have, no limit applies."""
     limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
-    _, _, remainder = Path("/proc/self/status").read_text(errors="replace").partition("CapEff:")
-    capabilities = int(remainder.split()[0], 16)
+    capabilities = int(status_fields(os.getpid())["CapEff"], 16)
     return math.inf if limit == resource.RLIM_INFINITY or capabilities & _CAP_IPC_LOCK else limit
 
 

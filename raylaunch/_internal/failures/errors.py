@@ -258,10 +258,8 @@ def _is_ordinary_exception(error: BaseException) -> bool:
     StopIteration it would silently terminate a loop. As a `ConfigError` it would claim that nothing was started.
     """
     outcome_classes = (ConfigError, RunFailedError, RunStoppedError)
-    special_classes: tuple[type[BaseException], ...] = (StopIteration, StopAsyncIteration, *outcome_classes)
-    exception_group = getattr(builtins, "ExceptionGroup", None)  # It was added in Python 3.11.
-    if exception_group is not None:
-        special_classes += (exception_group,)
+    exception_group = getattr(builtins, "ExceptionGroup", ())  # It was added in Python 3.11.
+    special_classes = (StopIteration, StopAsyncIteration, exception_group, *outcome_classes)
     return isinstance(error, Exception) and not isinstance(error, special_classes)
 
 

@@ -177,9 +177,4 @@ def are_strings(items: object) -> bool:
 
 
 check_boolean = must("be True or False", lambda value: isinstance(value, bool))
-
-
-def check_callable(name: str, function: Any) -> None:
-    """Raise `ConfigError` unless the value of an option is callable."""
-    if not callable(function):
-        raise ConfigError(f"{name}={function!r}: must be callable")
+check_callable = must("be callable", callable)

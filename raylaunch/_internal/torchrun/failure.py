@@ -18,6 +18,7 @@ from typing import Any
 from raylaunch._internal.core.driver.console_logging import recent_output
 from raylaunch._internal.core.system import shared_folders
 from raylaunch._internal.core.system.background import call_within
+from raylaunch._internal.core.system.run_folders import rank_folder
 from raylaunch._internal.failures.endings import EndKind, Failure
 from raylaunch._internal.failures.errors import (
     ConfigError,
@@ -110,8 +111,7 @@ def rank_log_path(error: RunFailedError, failure: Failure, name: str) -> str | N
     """
     if not error.journal or failure.rank is None:
         return None
-    run_directory = os.path.dirname(error.journal)
-    return os.path.join(run_directory, f"generation_{failure.generation}", str(failure.rank), name)
+    return os.path.join(rank_folder(os.path.dirname(error.journal), failure.generation, failure.rank), name)
 
 
 def to_epoch_seconds(monotonic_time: float) -> float:

@@ -91,14 +91,6 @@ def _live_nodes() -> list[dict[str, Any]]:
     return [node for node in ask_ray(ray.nodes) if node["Alive"]]
 
 
-def _group_name_prefix(run_id: str, *, minimum: bool) -> str:
-    """Return the name prefix of a run's placement groups.
-
-    `minimum` selects the placement groups that reserve the run's minimum size, instead of those that let it grow.
-    """
-    return group_name(run_id, 0, minimum=minimum).removesuffix("0")
-
-
 def unknown_node_names(names: Sequence[str]) -> list[str]:
     nodes = ask_ray(ray.nodes) if names else []
     return [name for name in names if not any(_is_excluded([name], node) for node in nodes)]
@@ -226,12 +218,8 @@ def _listed_values(condition: str) -> list[str]:
 
 def nodes_of_run(run_id: str) -> set[str]:
     """Return the ids of the nodes on which Ray has placed bundles of a run."""
-    prefixes = (_group_name_prefix(run_id, minimum=True), _group_name_prefix(run_id, minimum=False))
-    nodes: set[str] = set()
-    for info in ask_ray(placement_group_table).values():
-        if info["name"].startswith(prefixes):
-            nodes.update(info["bundles_to_node_id"].values())
-    return nodes - {NO_NODE}
+    groups = [info for info in ask_ray(placement_group_table).values() if _owner(info)[0] == run_id]
+    return {node for info in groups for node in info["bundles_to_node_id"].values()} - {NO_NODE}
 
 
 @dataclass(frozen=True)
@@ -278,8 +266,7 @@ def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset(), used_groups: 
 
     groups = _existing_groups()
     pending_groups = [info for info in groups if _is_pending(info)]
-    minimum_prefix = _group_name_prefix(spec.run_id, minimum=True)
-    minimum_groups = [info for info in pending_groups if info["name"].startswith(minimum_prefix)]
+    minimum_groups = [info for info in pending_groups if _owner(info) == (spec.run_id, 0)]
     if minimum_groups:
         _remove_orphaned_groups(groups)
 

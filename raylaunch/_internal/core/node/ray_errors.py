@@ -110,7 +110,5 @@ def _ending_from_constructor_error(text: str) -> Ending:
 
 
 def _last_line(text: str) -> str:
-    for line in reversed(text.splitlines()):
-        if line.strip():
-            return line.strip()
-    return "unknown"
+    lines = text.strip().splitlines()
+    return lines[-1].strip() if lines else "unknown"

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, NoReturn
 from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.protocol.commands import Assignment
 from raylaunch._internal.core.system import cuda_driver
+from raylaunch._internal.core.system.background import call_within
 from raylaunch._internal.core.system.env import FAKE_GPUS, visible_devices
 from raylaunch._internal.failures.classification import JoinError, is_collateral
 from raylaunch._internal.failures.errors import RaylaunchError
@@ -207,13 +208,8 @@ def leave(seconds: float = 10.0) -> None:
     if not is_joined():
         return
 
-    def destroy() -> None:
-        with contextlib.suppress(Exception):  # The process group may be broken.
-            sys.modules["torch.distributed"].destroy_process_group()
-
-    thread = threading.Thread(target=destroy, name="raylaunch-leave", daemon=True)
-    thread.start()
-    thread.join(seconds)
+    with contextlib.suppress(Exception):  # The process group may be broken, or the call may time out.
+        call_within(seconds, sys.modules["torch.distributed"].destroy_process_group)
 
 
 def _select_device(device: str) -> None:

@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import math
 import sys
-import time
 import weakref
 from collections import Counter
 from collections.abc import Callable
@@ -161,9 +160,4 @@ def wait_until(condition: Callable[[], bool], timeout: float = math.inf) -> bool
 
     Hang detection recognizes this function as a deliberate wait, and not as a hang.
     """
-    deadline = Deadline(timeout)
-    while not condition():
-        if deadline.has_passed:
-            return False
-        time.sleep(POLL_INTERVAL)
-    return True
+    return any(condition() for _ in Deadline(timeout).polls(POLL_INTERVAL))

@@ -68,7 +68,7 @@ async def result_within(work: Awaitable[_T], seconds: float, *, expected: _Error
 
 
 def call_within(seconds: float, function: Callable[..., _T], *arguments: object) -> _T:
-    """Call a function that may hang in a file system. After `seconds`, raise TimeoutError, which is an OSError.
+    """Call a function that may hang, as in a file system. After `seconds`, raise TimeoutError, which is an OSError.
 
     The call runs in a daemon thread. In a pool, it would keep other work waiting, and this process from exiting.
     """

@@ -136,7 +136,5 @@ def describe(error: int) -> str:
 
 
 def remedy(error: int) -> str:
-    if error not in _ERRORS:
-        return _DEFAULT_REMEDY
-    _, advice = _ERRORS[error]
+    _, advice = _ERRORS.get(error, ("", _DEFAULT_REMEDY))
     return advice

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
-import threading
 from pathlib import Path
 
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.system import shared_folders
-from raylaunch._internal.core.system.background import log_errors
+from raylaunch._internal.core.system.background import call_within, log_errors
 from raylaunch._internal.core.system.run_folders import make_submission_folder, rank_folder
 from raylaunch._internal.plugins.hangs.commands import KeepStacks
 
@@ -35,9 +35,8 @@ def _write_stacks(config: WorkerConfig, command: KeepStacks) -> None:
             shared_folders.write_text(path, command.text)
             logger.warning("rank stacks saved to %s (each node adds torch's flight recorder to its logs)", path)
 
-    thread = threading.Thread(target=write, name="raylaunch-stacks", daemon=True)
-    thread.start()
-    thread.join(WRITE_TIMEOUT)
+    with contextlib.suppress(TimeoutError):
+        call_within(WRITE_TIMEOUT, write)
 
 
 def _keep_stacks(driver: Driver, command: KeepStacks) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import threading
 import time
 from collections import defaultdict
 from collections.abc import Collection, Sequence
@@ -13,6 +12,7 @@ from types import ModuleType
 from raylaunch._internal.core.driver.hooks import Driver, RunHooks
 from raylaunch._internal.core.protocol.config import WorkerConfig
 from raylaunch._internal.core.protocol.messages import UserMessage
+from raylaunch._internal.core.system.background import call_within
 from raylaunch._internal.options.run_options import Options
 from raylaunch._internal.own_code import is_own_code
 from raylaunch._internal.plugins.kept_sources.messages import (
@@ -23,6 +23,7 @@ from raylaunch._internal.plugins.kept_sources.messages import (
     TimesRequested,
 )
 from raylaunch._internal.plugins.kept_sources.store import read_file
+from raylaunch._internal.text import list_first
 
 #: The maximum number of files that a message names.
 MAX_LISTED_FILES = 10
@@ -106,21 +107,14 @@ def hooks(driver: Driver) -> RunHooks:
 def _differing_files(texts: dict[str, bytes]) -> set[str] | None:
     """Return the paths at which the driver's machine has another text or no file, or None after a timeout."""
     copies = list(texts.items())
-    results: list[set[str]] = []
-
-    def compare() -> None:
-        results.append({path for path, text in copies if read_file(path) != text})
-
-    thread = threading.Thread(target=compare, name="raylaunch-sources", daemon=True)
-    thread.start()
-    thread.join(COMPARISON_SECONDS)
-    return results[0] if results else None
+    try:
+        return call_within(COMPARISON_SECONDS, lambda: {path for path, text in copies if read_file(path) != text})
+    except TimeoutError:
+        return None
 
 
 def _describe(paths: Collection[str]) -> str:
-    files = ", ".join(sorted(paths)[:MAX_LISTED_FILES])
-    if len(paths) > MAX_LISTED_FILES:
-        files += f" and {len(paths) - MAX_LISTED_FILES} more files"
+    files = list_first(sorted(paths), MAX_LISTED_FILES, more="more files")
     return (
         f"the run keeps its first version of {files}, despite an edit or a deletion. To let a restart read the"
         " edited files, start the run with apply_edits=True (--apply-edits)"

@@ -29,6 +29,7 @@ from raylaunch._internal.core.rank import current
 from raylaunch._internal.core.rank.rank_setup import replace_environ
 from raylaunch._internal.core.system.env import ray_variables
 from raylaunch._internal.core.system.hidden_threads import start_hidden_thread
+from raylaunch._internal.core.system.libc import libc
 from raylaunch._internal.core.system.procfs import own_process, start_time
 from raylaunch._internal.failures.endings import Ending
 from raylaunch._internal.options.user_env import is_rays_debugger
@@ -126,5 +127,4 @@ def _unbuffer_output() -> None:
         setattr(sys, name, stream)
         setattr(sys, f"__{name}__", stream)
 
-    libc = ctypes.CDLL(None)
     libc.setbuf(ctypes.c_void_p.in_dll(libc, "stdout"), None)

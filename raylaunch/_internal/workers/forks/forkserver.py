@@ -33,7 +33,6 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextlib
-import ctypes
 import faulthandler
 import importlib
 import itertools
@@ -65,6 +64,7 @@ from raylaunch._internal.core.rank.preload import (
 )
 from raylaunch._internal.core.system import cuda_driver, shared_folders
 from raylaunch._internal.core.system.descriptors import is_own_user, short_path
+from raylaunch._internal.core.system.libc import libc
 from raylaunch._internal.core.system.paths import enter_if_possible
 from raylaunch._internal.core.system.procfs import start_time
 from raylaunch._internal.workers.early_imports.forkserver import ScriptPreamble
@@ -86,7 +86,6 @@ from raylaunch._internal.workers.forks.rank_fork import run_in_fork
 DDP_MODULE = "torch._dynamo"
 _STDIN = 0
 _PR_SET_PDEATHSIG = 1
-_libc = ctypes.CDLL(None)
 
 
 @dataclass(eq=False)
@@ -312,7 +311,7 @@ class Forkserver:
             return pid
 
         faulthandler.disable()
-        _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+        libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
         if os.getppid() != self._pid:  # the forkserver died before the prctl call
             os._exit(1)
         for file in (self._selector, self._raylet, self._listener):
