@@ -143,6 +143,12 @@ class VerifyingReader(io.RawIOBase):
         #: The verified blocks by index, in the order of their last use.
         self._cache: dict[int, memoryview] = {}
 
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
         origins = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._checksums.size}
         self._position = origins[whence] + offset
