@@ -150,7 +150,7 @@ soak: $(READY)  ## a million new schedules for the coordinator; SCHEDULES=100000
 test-frameworks: $(FRAMEWORKS_READY)  ## training with Trainer and Lightning; NIGHTLY=1 adds Accelerate, DeepSpeed, trackers, Ray Data and more
 	$(PYTEST) -m "frameworks and $(TIER)"
 
-matrix:  ## the demo and some tests on every supported Python, with old and new releases of the libraries: about two hours, downloads gigabytes
+matrix:  ## the demo and some tests on every supported Python, with old and new releases of the libraries: about 40 minutes for each row, downloads gigabytes
 	$(PYTHON) -m tests.matrix
 
 bench: $(BENCH_READY)  ## compare raylaunch with torchrun, Ray Train and mp.spawn, and rewrite the tables: about 100 minutes on 2 idle cores
