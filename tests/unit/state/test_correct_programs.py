@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 
 import pytest
 import torch
@@ -27,15 +28,21 @@ CASES = [
 
 
 @pytest.fixture(scope="module")
-def harness(request, tmp_path_factory):
-    """Return the harness for a package of programs. Its forkservers import only what that package needs."""
-    with contextlib.closing(Harness(tmp_path_factory.mktemp("programs"), request.param.MODULES)) as harness:
-        yield harness
+def harness_for(tmp_path_factory):
+    """Return a function that starts one harness for each package, which imports only what that package needs."""
+    with contextlib.ExitStack() as stack:
+
+        @functools.cache
+        def start(package):
+            harness = Harness(tmp_path_factory.mktemp("programs"), package.MODULES)
+            return stack.enter_context(contextlib.closing(harness))
+
+        yield start
 
 
-@pytest.mark.parametrize(("harness", "program", "way"), CASES, indirect=["harness"])
-def test_a_correct_program_gets_the_weights_of_its_undisturbed_run(harness, program, way):
-    verdict = harness.judge(program, way)
+@pytest.mark.parametrize(("package", "program", "way"), CASES)
+def test_a_correct_program_gets_the_weights_of_its_undisturbed_run(harness_for, package, program, way):
+    verdict = harness_for(package).judge(program, way)
     assert verdict.is_right, verdict.text
 
 
@@ -55,9 +62,8 @@ def forgets_a_variable(job):
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("harness", [with_plain_state], ids=["plain"], indirect=True)
 @pytest.mark.parametrize("way", [Way.RESTARTED, Way.REQUEUED, Way.RESIZED])
-def test_the_harness_notices_a_wrong_resume(harness, way):
-    verdict = harness.judge(Program(__name__, "forgets_a_variable"), way)
+def test_the_harness_notices_a_wrong_resume(harness_for, way):
+    verdict = harness_for(with_plain_state).judge(Program(__name__, "forgets_a_variable"), way)
     assert not verdict.is_right
     assert verdict.text.startswith("differs: by")
