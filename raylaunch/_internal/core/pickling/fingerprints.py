@@ -81,7 +81,7 @@ def complete_fingerprint(value: Any) -> str:
     with contextlib.suppress(Exception):  # The object can't be pickled.
         _ComparablePickler(file, protocol=5, buffer_callback=buffers.append).dump(value)
         if file.tell() > _LONG_PICKLE_BYTES:
-            return fingerprint([file.getvalue(), *buffers])
+            return fingerprint((file.getvalue(), *buffers))  # A long list would be marshaled, which copies the arrays.
     return fingerprint(value)
 
 
