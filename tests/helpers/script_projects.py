@@ -138,7 +138,9 @@ class Project:
             before_promotion()
             out, err, exit_record = (Path(directory, f"{process.pid}.{name}") for name in ("out", "err", "txt"))
             env, cwd = {**self.env, **variables(rank, generation)}, str(self.folder)
-            env["RAYLAUNCH_TOKEN"] = f"token-{process.pid}-1"  # With this variable, `progress` counts steps.
+            # With this variable, `progress` counts steps. With the prefix "token", the tests of the forkserver would
+            # take this process for one of theirs if they run at the same time.
+            env["RAYLAUNCH_TOKEN"] = f"project-{process.pid}-1"
             client.send(
                 ForkRequest(
                     entry=self.config.command.entry,
