@@ -1,4 +1,4 @@
-"""Notices that a state dict is loaded into an object of another class than the one that has returned it.
+"""Notices that a state dict was saved from an object of one class, and is loaded into an object of another class.
 
 If the user has edited the program, `_checks/experiment/hyperparameters.py` decides. If the saved loop has switched to
 another optimizer or scheduler, the set-up has built the earlier class, which would train by another rule.
