@@ -10,7 +10,6 @@ import os
 import subprocess
 import sys
 import time
-from pathlib import Path
 
 from benchmarks.experiment import POLL_INTERVAL, ROOT
 from benchmarks.peers import Order
@@ -27,8 +26,6 @@ def main(folder: str) -> int:
         os.environ.pop(name, None)
     os.environ["HOME"] = os.path.join(folder, "home")
     os.makedirs(os.environ["HOME"])
-    # Without this file, the head of Ray 2.60 may ask the clouds' metadata addresses where it runs.
-    Path.home().joinpath("ray_bootstrap_config.yaml").write_text("{}")
     # The hosts share the machine's cores. With one rank per node, torchrun doesn't limit the threads.
     os.environ["OMP_NUM_THREADS"] = "1"
     os.environ.update(HOSTS_STATE=f"{folder}/hosts", HOSTS_NET=NET, HOSTS_SHARE=f"{ROOT}:{sys.prefix}:{folder}")
