@@ -2,8 +2,7 @@
 
 `python -m benchmarks.scale --nodes 1000 --json` uses the real driver and coordinator. The agents are simulated: a few
 processes speak their protocol, heartbeats included, each for hundreds of nodes. Placement groups exist only in the
-driver's memory. All figures are CPU seconds of driver and coordinator together, so they don't depend on how busy the
-machine is.
+driver's memory. All figures are CPU seconds of driver and coordinator together, without the simulated agents.
 """
 
 from __future__ import annotations
