@@ -217,6 +217,10 @@ def stop_forkserver(server: multiprocessing.forkserver.ForkServer) -> None:
     """Kill a forkserver and the processes that hold its pipe, such as the children of a killed rank."""
     if server._forkserver_pid is None:
         return
+    # The workers of a leftover DataLoader hold that pipe too. If SIGKILL ended them, torch would raise in this process.
+    for child in multiprocessing.active_children():
+        child.terminate()
+        child.join()
     pipe = os.readlink(f"/proc/self/fd/{server._forkserver_alive_fd}")
     for descriptor in glob.glob("/proc/[0-9]*/fd/*"):
         pid = int(descriptor.split("/")[2])
