@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import argparse
 import functools
 import json
 import os
 import random
 import signal
+import threading
 import time
 from pathlib import Path
 
@@ -130,7 +130,7 @@ def fail_in_step_5() -> None:
 
 
 def add_a_refused_entry() -> None:
-    raylaunch.State({"arguments": argparse.Namespace(best=0)})
+    raylaunch.State({"guard": threading.Lock()})
 
 
 @pytest.mark.nightly
@@ -141,7 +141,7 @@ def test_a_failed_run_reports_its_last_snapshot_and_a_refused_entry_causes_no_re
     generations = failed.value.root_cause.generation
     assert caplog.text.count("continuing from") == generations - 1 > 0
 
-    with pytest.raises(raylaunch.RunFailedError, match="arguments") as refused:
+    with pytest.raises(raylaunch.RunFailedError, match="guard") as refused:
         run(add_a_refused_entry, max_restarts=3)
     assert isinstance(refused.value.__cause__, raylaunch.StateError)
     assert refused.value.root_cause.generation == 1
