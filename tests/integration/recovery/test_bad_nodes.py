@@ -125,15 +125,13 @@ def test_nodes_that_join_and_cannot_run_a_rank_are_excluded(changing_nodes, star
     assert run.running().generation == 1
 
     # The run wants only one more worker, so it grows onto the next node only if it has given up both other nodes.
-    # There, a file is in the way of the rank's directory. Missing permissions wouldn't stop root.
+    # There, a file is in the way of the rank's directory, which costs only the logs. Permissions wouldn't stop root.
     obstacle = run.journal.resolve().parent / "generation_2" / "1"
     obstacle.parent.mkdir()
     obstacle.touch()
     without_logs = changing_nodes.add_node()
-    assert nodes_of(run.running(generation=3)) == good_nodes
+    assert set(nodes_of(run.running(generation=2))) == {*good_nodes, without_logs.node_id}
 
     gate("enough").touch()
-    result = run.result()
-    assert result.restart_count == 1
-    assert without_logs.node_id[:8] in result.recoveries[-1].cause
-    assert "logs" in result.recoveries[-1].cause
+    assert run.result().restart_count == 0
+    assert "the logs of generation 2 won't be kept" in caplog.text
