@@ -379,7 +379,7 @@ class State:
                 if state.step > 0:
                     print(f"resuming after {state.step} steps")
         """
-        self._contents.classes.has_shown_progress = True
+        self._contents.record_read_of_progress()
         return self._loop.status.position.step
 
     @property
@@ -393,7 +393,7 @@ class State:
                     loss = train_step(next(batches))
                     print(f"epoch {state.epoch}, step {step}: {loss}")
         """
-        self._contents.classes.has_shown_progress = True
+        self._contents.record_read_of_progress()
         return self._loop.status.position.epoch
 
     def __getitem__(self, name: str) -> Any:
@@ -413,7 +413,8 @@ class State:
         value = self._dict_for_entry(name)[name]
         if value is not None:
             self._contents.known_names.add(name)
-        self._contents.classes.has_shown_progress |= not is_stateful(value)
+        if not is_stateful(value):
+            self._contents.record_read_of_progress()
         self._loop.replay.record_read(name)
         return value
 

@@ -21,6 +21,7 @@ MISTAKES = (
     "average",
     "scaler",
     "gradients",
+    "initial_weights",
     "epoch_start",
     "break",
     "total",

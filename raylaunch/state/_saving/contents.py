@@ -31,6 +31,7 @@ from raylaunch.state._checks.entries.classes import ClassCheck
 from raylaunch.state._checks.entries.differing import find_differing_keys
 from raylaunch.state._checks.entries.divided import DividedOptimizers
 from raylaunch.state._checks.entries.frozen import SkippedParameters
+from raylaunch.state._checks.entries.overwritten import OverwriteCheck
 from raylaunch.state._checks.entries.parameters import ParameterChanges
 from raylaunch.state._checks.entries.resizes import ResizeCheck
 from raylaunch.state._checks.entries.restorable import require_no_cycle, require_same_entries, require_savable
@@ -135,6 +136,7 @@ class StateContents:
         #: The checksums of the tensors that `read_again` would give, by key.
         self.loaded_checksums: dict[str, int] = {}
         self.parameter_changes = ParameterChanges(messages)
+        self._overwrites = OverwriteCheck(messages)
         self.classes = ClassCheck(messages, refuses_switches=not is_driven, has_shown_progress=set_up_may_adapt)
         #: Whether the program has peeked at the saved state, so that its set-up may rebuild the structure and the
         #: classes that the saved loop had.
@@ -203,6 +205,18 @@ class StateContents:
         for model in _models(traversal, names).values():
             settings.mark_as_used(model)
 
+    def _watch_parameters(self, traversal: EntryTraversal, names: Collection[str]) -> None:
+        # The other ranks' parameters may rightly change, because DDP's constructor gives them those of rank 0.
+        is_checked = self._messages.is_first_start and self._peers.rank == 0 and not self.is_driven
+        if is_checked and not self.classes.has_shown_progress:
+            self._overwrites.watch(traversal, names)
+
+    def record_read_of_progress(self) -> None:
+        """Note that the program has read a saved value, on which the rest of its set-up may depend."""
+        if not self.classes.has_shown_progress:
+            self.classes.has_shown_progress = True
+            self._overwrites.stop_watching()
+
     def add(self, name: str, value: object) -> None:
         """Add a late entry, and restore the entry if the loaded state has it. This method uses no collectives."""
         entries = self.per_rank if name in self.per_rank else self.entries
@@ -231,6 +245,7 @@ class StateContents:
         if _models(initial, [name]):
             self._accept_models(initial, [name])
         self._register(initial, names=[name])
+        self._watch_parameters(initial, [name])
 
         if is_saved:
             self._restore_late_entry(name, initial, has_objects=is_missing)
@@ -296,6 +311,7 @@ class StateContents:
             if self._messages.is_first_start or not parameter.requires_grad
         ]
         self._refuse_unsaved_parameters()
+        self._overwrites.finish_set_up()
         self._loaded = None
         self.parameter_changes.begin_loop(traversal)
 
@@ -577,6 +593,7 @@ class StateContents:
         """Drop the references to the initial objects, so that they can be freed if the program replaces them."""
         assert self._initial_traversal is not None
         self._accept_models(self._initial_traversal, self.entries | self.per_rank)
+        self._watch_parameters(self._initial_traversal, self.entries | self.per_rank)
         self._initial_traversal = None
 
     def _warn_of_differences(self, differences_by_rank: list[list[str]]) -> None:
