@@ -311,7 +311,7 @@ class StateContents:
             if self._messages.is_first_start or not parameter.requires_grad
         ]
         self._refuse_unsaved_parameters()
-        self._overwrites.finish_set_up()
+        self._overwrites.finish_set_up(traversal)
         self._loaded = None
         self.parameter_changes.begin_loop(traversal)
 

@@ -127,17 +127,16 @@ def evaluate(state, model):
     model.train()
 
 
-def load_a_frozen_layer(state, model):
+def load_and_freeze_a_layer(state, model):
     model[0].load_state_dict(network(seed=1)[0].state_dict())
+    model[0].requires_grad_(False)
 
 
-@pytest.mark.parametrize("set_up", [load_at_step_0, load_once_by_an_entry, search_for_a_rate, evaluate])
+@pytest.mark.parametrize(
+    "set_up", [load_at_step_0, load_once_by_an_entry, search_for_a_rate, evaluate, load_and_freeze_a_layer]
+)
 def test_a_set_up_that_keeps_the_restored_weights_is_accepted(tmp_path, set_up):
     assert_resumes_exactly(tmp_path, set_up)
-
-
-def test_a_frozen_layer_may_be_loaded(tmp_path):
-    assert_resumes_exactly(tmp_path, load_a_frozen_layer, above=lambda model: model[0].requires_grad_(False))
 
 
 def test_a_cast_is_accepted(tmp_path):

@@ -31,7 +31,7 @@ class OverwriteCheck:
     def __init__(self, messages: Messages) -> None:
         self._messages = messages
         self._watched: dict[str, _WatchedParameter] = {}
-        self._overwritten_keys: list[str] = []
+        self._overwritten_keys: set[str] = set()
 
     def watch(self, traversal: EntryTraversal, names: Collection[str]) -> None:
         """Record the trained parameters of the entries with these names."""
@@ -54,18 +54,21 @@ class OverwriteCheck:
             if parameter is not None and _is_at(parameter, watched.address):
                 shards[key] = local_shard(parameter)
         checksums = checksum_all(shards)
-        self._overwritten_keys += [key for key in shards if checksums[key] != self._watched[key].checksum]
+        self._overwritten_keys |= {key for key in shards if checksums[key] != self._watched[key].checksum}
         self._watched = {}
 
-    def finish_set_up(self) -> None:
+    def finish_set_up(self, traversal: EntryTraversal) -> None:
+        """Refuse the changes, except those of parameters that the set-up has frozen afterwards."""
         self.stop_watching()
-        if self._overwritten_keys:
+        trained_keys = [key for key, parameter in traversal.trainable.items() if parameter.requires_grad]
+        keys = [key for key in trained_keys if key in self._overwritten_keys]
+        if keys:
             self._messages.refuse_mistake(
                 "initial_weights",
-                f"{self._overwritten_keys[0]} has changed between the creation of the State and its loop. A resume"
+                f"{keys[0]} has changed between the creation of the State and its loop. A resume"
                 " would run that code again, and overwrite the restored weights. Load or initialize the weights before"
                 " you create the State",
-                harmless_if="a resume skips that code, or that code doesn't change trained weights",
+                harmless_if="a resume skips that code, or repeating it changes nothing",
             )
 
 
