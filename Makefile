@@ -18,8 +18,8 @@ CUDA_READY := $(CUDA_VENV)/.ready
 # Runs a command as on a machine with the given number of GPUs, which are simulated.
 WORKSTATION := $(CUDA_VENV)/bin/python -m tests.cuda.workstation
 
-# A newcomer sees pip's progress. Compiling the modules that nothing imports would take minutes.
-SHOWN_INSTALLATION := $(BIN)/pip install --disable-pip-version-check --no-compile -c constraints.txt
+# Compiling the modules that nothing imports would take minutes.
+INSTALLATION := $(BIN)/pip install --disable-pip-version-check --no-compile -c constraints.txt
 CUDA_INSTALLATION := $(CUDA_VENV)/bin/pip install --disable-pip-version-check --no-compile -c $(CUDA_VENV)/constraints.txt
 
 # Two test files run at a time, in the order of tests/conftest.py, which lets them share clusters.
@@ -40,12 +40,12 @@ help:
 $(DEMO_READY): pyproject.toml constraints.txt
 	@echo "Installing torch, Ray and raylaunch into $(VENV). This takes a few minutes, and only happens once."
 	$(PYTHON) -m venv $(VENV)
-	$(SHOWN_INSTALLATION) -e ".[examples,report]"
+	$(INSTALLATION) -e ".[examples,report]"
 	@touch $@
 
 $(READY): $(DEMO_READY)
 	@echo "Installing the tools for the tests into $(VENV)."
-	$(SHOWN_INSTALLATION) -e ".[test,dev,examples,report]"
+	$(INSTALLATION) -e ".[test,dev,examples,report]"
 	@touch $@
 
 # Ray Train, which the benchmarks compare with, and the libraries of their LoRA project.
@@ -55,12 +55,12 @@ $(BENCH_READY): $(READY)
 
 # The training libraries for `make test-frameworks`. The other tests don't need them.
 $(FRAMEWORKS_READY): $(READY)
-	$(BIN)/pip install -q --disable-pip-version-check -c constraints.txt -e ".[test-frameworks]"
+	$(INSTALLATION) -q -e ".[test-frameworks]"
 	@touch $@
 
 # What builds the site from docs/.
 $(DOCS_READY): $(READY)
-	$(BIN)/pip install -q --disable-pip-version-check -c constraints.txt -e ".[docs]"
+	$(INSTALLATION) -q -e ".[docs]"
 	@touch $@
 
 # torch's CUDA build, about 6 GB, in an environment of its own. An extra pins its release, instead of constraints.txt.
