@@ -1,5 +1,6 @@
 """A State refuses a program that trains in a plain loop, and stays silent about correct programs that look similar."""
 
+import copy
 import gc
 import weakref
 
@@ -30,13 +31,16 @@ def test_a_plain_range_is_refused_early_even_after_another_state(tmp_path, entry
 
 def slow_warm_up(training, path):
     with raylaunch.State(training.entries, path=path, save_interval_seconds=0) as state:
-        train(training, range(11))
+        if state.step == 0:  # A resume must not repeat these updates.
+            train(training, range(11))
         train(training, state.steps(30))
 
 
 def search_for_a_learning_rate(training, path):
     with raylaunch.State(training.entries, path=path, ignore_warnings=["loop"]) as state:
+        weights = copy.deepcopy(training.model.state_dict())
         train(training, range(100))
+        training.model.load_state_dict(weights)
         train(training, state.steps(3))
 
 
