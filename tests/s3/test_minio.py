@@ -62,10 +62,13 @@ def test_a_killed_upload_is_aborted_but_a_neighbors_upload_is_not(minio):
     assert (len(minio.uploads()), minio.steps()) == (1, [1])
     minio.client.create_multipart_upload(Bucket="bucket", Key="run/the-users-file")
 
+    # The next job can't tell a killed job from one that still writes, so only the job after it aborts the upload.
     train(minio.path, 3, size=LARGE, keep=1)
+    assert len(minio.uploads()) == 2
+    train(minio.path, 4, size=LARGE, keep=1)
     assert minio.uploads() == ["run/the-users-file"]
     assert 2 not in minio.steps("/")
-    assert resumed_step(minio.path, size=LARGE) == 3
+    assert resumed_step(minio.path, size=LARGE) == 4
 
 
 def test_a_versioned_bucket_resumes_after_pruning(minio):
