@@ -14,6 +14,7 @@ from torch.optim import lr_scheduler as schedules
 
 import raylaunch
 from raylaunch import StateError
+from tests.helpers.tiers import mostly_nightly
 from tests.unit.state.entries import Holder
 from tests.unit.state.observations import said
 
@@ -57,7 +58,7 @@ def train(path, total, *, schedule=None, rate=0.1, is_late=False, fails_at=None,
 
 
 @pytest.mark.parametrize("is_late", [False, True], ids=["initial", "late"])
-@pytest.mark.parametrize("name", SCHEDULES)
+@pytest.mark.parametrize("name", mostly_nightly(SCHEDULES))
 def test_a_schedule_resumes_and_is_extended_only_on_request(tmp_path, caplog, name, is_late):
     options = {"schedule": SCHEDULES[name], "is_late": is_late}
     path = tmp_path / "run"

@@ -14,6 +14,7 @@ import raylaunch
 from raylaunch import StateError
 from raylaunch._internal.core.protocol.events import StateAction
 from tests.helpers.divided_optimizer import DividedMomentum
+from tests.helpers.tiers import mostly_nightly
 from tests.unit.state.observations import error_of, said
 
 
@@ -79,7 +80,7 @@ def skip_bad_steps(style, micro_batch_size, *, response="skip", path=None, pause
         return model.weight.item()
 
 
-@pytest.mark.parametrize("style", ["steps", "endless", "further loader"])
+@pytest.mark.parametrize("style", mostly_nightly(["steps", "endless", "further loader"], first_tier=1))
 def test_a_step_may_leave_its_batches_if_no_update_uses_them(tmp_path, caplog, style):
     expected = skip_bad_steps(style, 8)
     divided = skip_bad_steps(style, 2)

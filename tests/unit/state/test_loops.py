@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, IterableDataset, Subset, get_worker_inf
 import raylaunch
 from raylaunch import StateError
 from raylaunch._internal.workers.function_rank import run_function
+from tests.helpers.tiers import mostly_nightly
 from tests.helpers.trainings import InjectedError
 from tests.unit.state.loops import IGNORE_LOOP_WARNINGS, LOOPS, Noisy, epochs_with_evaluation
 from tests.unit.state.observations import said
@@ -43,7 +44,7 @@ def fails_at(number):
     return point
 
 
-@pytest.mark.parametrize("loop", LOOPS, ids=lambda loop: loop.__name__)
+@pytest.mark.parametrize("loop", mostly_nightly(LOOPS), ids=lambda loop: loop.__name__)
 def test_a_loop_that_fails_again_and_again_equals_the_undisturbed_one(tmp_path, caplog, loop):
     """Each attempt fails at another distance from its start, until an attempt reaches the end."""
     expected = loop(lambda _: None, path=tmp_path / "undisturbed")

@@ -32,6 +32,7 @@ from tests.helpers.recipes import (
     run_recipe,
     values_of,
 )
+from tests.helpers.tiers import mostly_nightly
 from tests.helpers.trainings import InjectedError
 from tests.unit.state.loops import IGNORE_LOOP_WARNINGS
 from tests.unit.state.observations import said
@@ -135,7 +136,7 @@ RECIPES = {
 }
 
 
-@pytest.mark.parametrize("heading", RECIPES)
+@pytest.mark.parametrize("heading", mostly_nightly(RECIPES))
 def test_a_recipe(tmp_path, caplog, heading):
     def program(training):
         run_recipe(recipe(heading), training, **RECIPES[heading](training))
@@ -590,7 +591,7 @@ def rename_a_tensor_with_an_ambiguous_name(training):
 
 
 @pytest.mark.filterwarnings("ignore:.*pin_memory")  # Without a GPU, torch pins nothing.
-@pytest.mark.parametrize("program", REMEDIES, ids=lambda program: program.__name__)
+@pytest.mark.parametrize("program", mostly_nightly(REMEDIES), ids=lambda program: program.__name__)
 def test_a_remedy(tmp_path, caplog, program):
     assert_resumes_exactly(program, tmp_path)
     assert said(caplog) == []

@@ -20,6 +20,7 @@ from torch.utils.data import WeightedRandomSampler
 import raylaunch
 from raylaunch import StateError
 from tests.helpers.recipes import assert_resumes_exactly, attempt, batches_of, values_of
+from tests.helpers.tiers import mostly_nightly
 from tests.unit.state.loops import IGNORE_LOOP_WARNINGS
 from tests.unit.state.observations import said
 
@@ -142,7 +143,7 @@ def pass_a_random_sampler_to_the_states_loader(training, follows_advice):
             training.step(next(batches))
 
 
-@pytest.mark.parametrize(("program", "keyword"), MISTAKES)
+@pytest.mark.parametrize(("program", "keyword"), mostly_nightly(MISTAKES, first_tier=3))
 def test_a_corrected_mistake(tmp_path, caplog, program, keyword):
     with gives_advice(caplog, keyword):
         attempt(functools.partial(program, follows_advice=False), tmp_path)
@@ -173,14 +174,16 @@ def editable(training, edit=None):
 
 @pytest.mark.parametrize(
     "keyword",
-    [
-        "original weights",
-        "separate parameters",
-        "all of its groups",
-        "undo the change",
-        "Add it to State",
-        "state['scheduler']",
-    ],
+    mostly_nightly(
+        [
+            "original weights",
+            "separate parameters",
+            "all of its groups",
+            "undo the change",
+            "Add it to State",
+            "state['scheduler']",
+        ]
+    ),
 )
 def test_a_refused_edit_leaves_the_training_intact(tmp_path, caplog, keyword):
     attempt(editable, tmp_path / "disturbed", fails_at=4)

@@ -11,6 +11,7 @@ import pytest
 import torch
 
 import raylaunch
+from tests.helpers.tiers import mostly_nightly
 
 
 class Average:
@@ -112,19 +113,22 @@ def store_copy(state, epoch):
 
 @pytest.mark.parametrize(
     "prologue",
-    [
-        halve,
-        lose_patience,
-        act_once_per_epoch,
-        refill,
-        reset,
-        reset_and_scale,
-        top_up,
-        begin_phase_and_decay,
-        double_once_and_cap,
-        count_in_a_cycle,
-        store_copy,
-    ],
+    mostly_nightly(
+        [
+            halve,
+            lose_patience,
+            act_once_per_epoch,
+            refill,
+            reset,
+            reset_and_scale,
+            top_up,
+            begin_phase_and_decay,
+            double_once_and_cap,
+            count_in_a_cycle,
+            store_copy,
+        ],
+        first_tier=3,
+    ),
 )
 def test_what_the_prologue_derives_is_the_same_after_two_resumes(tmp_path, prologue):
     for step in (8, 9):

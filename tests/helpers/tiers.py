@@ -1,0 +1,10 @@
+"""Divides the variants of a test between the two tiers, which CONTRIBUTING.md describes."""
+
+import pytest
+
+
+def mostly_nightly(variants, *, first_tier=2):
+    """Return the parameters of a test, of which only the first few run in CI."""
+    parameters = [variant if hasattr(variant, "marks") else pytest.param(variant) for variant in variants]
+    later = [one._replace(marks=[*one.marks, pytest.mark.nightly]) for one in parameters[first_tier:]]
+    return [*parameters[:first_tier], *later]
