@@ -138,5 +138,5 @@ def raise_not_finite(key: str, *, step: int, finite_step: int, is_driven: bool) 
     raise NotFiniteError(
         f"{key} has NaN or infinity after {step} steps, from step {first_step} at the earliest\n"
         "This state isn't saved. Check the data of these steps, the learning rate and the precision. If an infinity is"
-        " deliberate, set it before the loop, or keep it in a buffer"
+        " deliberate, set it before you create the State, or keep it in a buffer"
     )

@@ -124,7 +124,7 @@ def remove_a_teacher_from_skip_frozen(training, follows_advice):
 
 
 @mistake("buffer")
-def keep_an_infinity_in_a_buffer_or_set_it_before_the_loop(training, follows_advice):
+def keep_an_infinity_in_a_buffer_or_set_it_before_the_state(training, follows_advice):
     model = training.model
     model.early_mask = nn.Parameter(torch.tensor([-math.inf]))
     model.late_mask = nn.Buffer(torch.zeros(1)) if follows_advice else nn.Parameter(torch.zeros(1))
