@@ -58,7 +58,7 @@ class OverwriteCheck:
         self._watched = {}
 
     def finish_set_up(self, traversal: EntryTraversal) -> None:
-        """Refuse the changes, except those of parameters that the set-up has frozen afterwards."""
+        """Refuse the changes. A parameter that the set-up has frozen afterwards has no training to lose."""
         self.stop_watching()
         trained_keys = [key for key, parameter in traversal.trainable.items() if parameter.requires_grad]
         keys = [key for key in trained_keys if key in self._overwritten_keys]
