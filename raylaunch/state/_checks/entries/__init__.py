@@ -1,4 +1,4 @@
-"""Finds the entries that a resume wouldn't restore exactly, and records what a state dict omits.
+"""Finds the entries that a resume wouldn't restore exactly, and records the facts that a state dict omits.
 
 The package has these modules:
 
