@@ -56,7 +56,7 @@ from raylaunch.state._entries.tensors import (
 from raylaunch.state._format import NO_LOOP, Leaf, Position, Structure
 from raylaunch.state._run.messages import Messages, summarize
 from raylaunch.state._run.peers import PeerGroup
-from raylaunch.state._run.run_link import raise_not_finite
+from raylaunch.state._run.run_link import has_begun_a_loop, raise_not_finite
 from raylaunch.state._saving.snapshots.gpus import wait_for_gpus
 
 
@@ -208,7 +208,8 @@ class StateContents:
     def _watch_parameters(self, traversal: EntryTraversal, names: Collection[str]) -> None:
         # The other ranks' parameters may rightly change, because DDP's constructor gives them those of rank 0.
         is_checked = self._messages.is_first_start and self._peers.rank == 0 and not self.is_driven
-        if is_checked and not self.classes.has_shown_progress:
+        # Nobody watches the start of a later stage, and the check can't see every condition of the program.
+        if is_checked and not self.classes.has_shown_progress and not has_begun_a_loop():
             self._overwrites.watch(traversal, names)
 
     def record_read_of_progress(self) -> None:

@@ -12,9 +12,14 @@ from torch.nn.parallel import DistributedDataParallel
 
 import raylaunch
 from raylaunch import StateError
+from raylaunch.state._run import run_link
 from tests.unit.state.observations import error_of
 
 REFUSAL = r"model\.\d\.(weight|bias) has changed between the creation of the State and its loop"
+
+
+def become_a_new_process():
+    run_link._totals_by_path.clear()
 
 
 def network(seed):
@@ -28,7 +33,9 @@ def take_step(model, optimizer):
     optimizer.step()
 
 
-def train(path, set_up, *, above=lambda model: None, pause_at=None, **options):
+def train(path, set_up, *, above=lambda model: None, pause_at=None, is_later_stage=False, **options):
+    if not is_later_stage:
+        become_a_new_process()
     model = network(seed=0)
     above(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
@@ -84,6 +91,7 @@ def test_overwriting_is_refused_at_each_start(tmp_path, set_up):
 
 
 def test_a_late_entry_is_checked_too(tmp_path):
+    become_a_new_process()
     with raylaunch.State({}, path=tmp_path) as state:
         state["model"] = network(seed=0)
         load(state["model"])
@@ -95,11 +103,17 @@ def test_the_advice_works(tmp_path):
     assert_resumes_exactly(tmp_path, lambda state, model: None, above=load)
 
 
-def test_a_program_with_its_own_condition_can_accept_the_change(tmp_path):
-    def load_unless_trained(state, model):
-        if model[1].num_batches_tracked == 0:
-            load(model)
+def load_unless_trained(state, model):
+    if model[1].num_batches_tracked == 0:
+        load(model)
 
+
+def test_a_later_stage_with_its_own_condition_is_not_refused(tmp_path):
+    expected = train(tmp_path / "first", load_at_step_0)
+    torch.testing.assert_close(train(tmp_path / "second", load_unless_trained, is_later_stage=True), expected)
+
+
+def test_a_program_with_its_own_condition_can_accept_the_change(tmp_path):
     with pytest.raises(StateError, match=r'ignore_warnings=\["initial_weights"\]'):
         train(tmp_path / "refused", load_unless_trained)
     assert_resumes_exactly(tmp_path, load_unless_trained, ignore_warnings=["initial_weights"])

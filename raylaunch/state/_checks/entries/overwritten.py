@@ -1,7 +1,7 @@
 """Refuses a set-up that overwrites trained parameters below the State, as by loading pretrained weights there.
 
 A resume runs that code again, after State has restored the parameters, so the training would continue from the initial
-weights. Only a program that has read the saved progress can skip that code, so the check ends at the first such read.
+weights. A program that has read the saved progress may skip that code, so the check ends at the first such read.
 """
 
 from __future__ import annotations
