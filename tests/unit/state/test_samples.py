@@ -188,6 +188,32 @@ def test_samples_that_fail_in_the_fork_are_not_compared(tmp_path, monkeypatch, c
     assert "Error" not in capfd.readouterr().err
 
 
+def test_samples_are_compared_while_a_file_of_an_ended_process_is_open(tmp_path):
+    job(tmp_path, Computed(lambda index: index))
+    with (
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process,
+        open(f"/proc/{process.pid}/stat", "rb", 0) as file,
+    ):
+        file.read(1)
+        process.communicate()
+        with pytest.raises(StateError, match="other data"):
+            job(tmp_path, Computed(lambda index: -index))
+
+
+def test_the_fork_does_not_collect_the_garbage_of_the_rank():
+    program = """
+import gc, weakref
+from raylaunch.state._checks.experiment.sandbox import start_fork
+class Garbage: ...
+gc.disable()
+garbage = Garbage()
+garbage.cycle, reference = garbage, weakref.ref(garbage)
+del garbage
+assert start_fork(lambda: [(gc.collect(), reference() is not None)]).recv()[1]
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)  # Once Ray is imported, every fork is protected.
+
+
 def test_a_fork_that_hangs_before_its_first_statement_is_killed(monkeypatch):
     def fork_and_hang(fork=os.fork):
         pid = fork()

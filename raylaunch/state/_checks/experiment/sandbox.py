@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import gc
 import mmap
 import multiprocessing
 import os
@@ -72,13 +73,19 @@ def _reap(pid: int) -> None:
 
 
 def _cut_off(*, kept_descriptor: int) -> None:
+    gc.freeze()  # A full collection would take seconds, and a process group in the garbage would wait for its threads.
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     signal.alarm(_LIFETIME)  # The rank may be killed before it has reaped this fork.
     torch.set_num_threads(1)  # OpenMP's threads don't survive a fork.
 
-    for descriptor in {*map(int, os.listdir("/proc/self/fd"))} - {kept_descriptor}:
-        with contextlib.suppress(FileNotFoundError):  # The listing's own descriptor is closed.
-            _replace_descriptor(descriptor)
+    null = os.open(os.devnull, os.O_RDWR)
+    for descriptor in {*map(int, os.listdir("/proc/self/fd"))} - {kept_descriptor, null}:
+        try:
+            is_reopened = descriptor not in (1, 2) and _reopen_file(descriptor)
+        except OSError:  # The file may be unreadable, or a thread may be reading /proc for a process that has ended.
+            is_reopened = False
+        if not is_reopened:
+            os.dup2(null, descriptor)
 
     libc = ctypes.CDLL(None)
     libc.signal(signal.SIGSEGV, libc._exit)  # noqa: SLF001 - a write to shared memory must leave no core dump
@@ -95,17 +102,17 @@ def _cut_off(*, kept_descriptor: int) -> None:
     sys.addaudithook(_refuse_writes)
 
 
-def _replace_descriptor(descriptor: int) -> None:
-    """Open a file again, for reading and with a position of its own. Replace anything else with /dev/null."""
-    path = f"/proc/self/fd/{descriptor}"
-    mode = os.stat(path).st_mode
-    is_file = (stat.S_ISREG(mode) or stat.S_ISDIR(mode)) and descriptor not in (1, 2) and os.access(path, os.R_OK)
-    replacement = os.open(path, os.O_RDONLY) if is_file else os.open(os.devnull, os.O_RDWR)
-    if is_file and stat.S_ISREG(mode):
+def _reopen_file(descriptor: int) -> bool:
+    """Open a file or a directory again, for reading and with a position of its own. Return False for anything else."""
+    mode = os.fstat(descriptor).st_mode
+    if not (stat.S_ISREG(mode) or stat.S_ISDIR(mode)):
+        return False
+    replacement = os.open(f"/proc/self/fd/{descriptor}", os.O_RDONLY)
+    if stat.S_ISREG(mode):
         os.lseek(replacement, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
-    if replacement != descriptor:
-        os.dup2(replacement, descriptor)
-        os.close(replacement)
+    os.dup2(replacement, descriptor)
+    os.close(replacement)
+    return True
 
 
 def _refuse_writes(event: str, arguments: tuple[Any, ...]) -> None:
