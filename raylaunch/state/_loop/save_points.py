@@ -105,9 +105,13 @@ class SavePoints:
             status.phase = LoopPhase.FAILED
             raise
 
-        if not self._saver.schedule.between_steps(step, status.planned_steps, save=self._save_between_steps):
+        if not self._saver.schedule.between_steps(step, status.planned_steps, save=self._save_for_notice):
             status.has_planned_exit = True
             raise PlannedExit
+
+    def _save_for_notice(self) -> None:
+        if self._status.position.step != self._saver.guarded_step:
+            self._save_between_steps()
 
     def _save_deferred(self, step: int) -> None:
         self.has_deferred_save = False

@@ -104,6 +104,9 @@ class Saver:
         self._requested_copy: CopiedState | None = None
         #: Whether `save_if_due` should begin a checkpoint regardless of the time. All ranks must set this together.
         self.needs_checkpoint = False
+        #: The training's first step, if the set-up has read the progress. Only the program's request saves this step,
+        #: because a resume would run code under `if state.step == 0` again, on its own result.
+        self.guarded_step: int | None = None
 
     def save_if_due(self, step: int, position: Position, *, is_requested: bool, refuse: Callable[[], None]) -> None:
         """Take a snapshot and begin a checkpoint, if they are due at this step.
@@ -126,6 +129,7 @@ class Saver:
             saves_every_step=self.checkpointer.interval == 0,
             has_pending_request=background_step is not None,
             has_just_grown=step == self.restorer.step_of_growth,
+            would_repeat_set_up=step == self.guarded_step,
         )
         if depends_on_mirrors(poll, situation):
             poll = self._snapshotter.update_mirror_status(step, poll, self._peers)

@@ -2,6 +2,8 @@
 
 import contextlib
 import copy
+import os
+import signal
 
 import pytest
 import torch
@@ -12,7 +14,10 @@ from torch.nn.parallel import DistributedDataParallel
 
 import raylaunch
 from raylaunch import StateError
+from raylaunch._internal.core.protocol.commands import Notify
+from raylaunch._internal.core.protocol.control_page import write_notice
 from raylaunch.state._run import run_link
+from tests.helpers.forked_ranks import become_a_rank
 from tests.unit.state.observations import error_of
 
 REFUSAL = r"model\.\d\.(weight|bias) has changed between the creation of the State and its loop"
@@ -188,3 +193,29 @@ def test_ddp_may_copy_the_weights_of_rank_0(cluster):
 
 def test_overwritten_shards_are_refused(cluster):
     assert "model.0.weight has changed" in error_of(cluster.run("ab", overwrite_shards))
+
+
+def scale_once(path, interruption=None):
+    become_a_rank()
+    model = network(seed=0)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    with raylaunch.State({"model": model, "optimizer": optimizer}, path=path, save_interval_seconds=0) as state:
+        if state.step == 0:
+            model[3].weight.data *= 0.5
+        if interruption == "stop":
+            notice = Notify(workers=(), generation=1, number=1, reason="", leaves=True, stops_run=True)
+            write_notice(raylaunch.get_context()._control_page, notice)
+        for _ in state.steps(3):
+            if interruption == "kill":
+                state._loop._saver.wait_briefly()
+                os.kill(os.getpid(), signal.SIGKILL)
+            take_step(model, optimizer)
+    return model[3].weight.tolist()
+
+
+@pytest.mark.parametrize("interruption", ["kill", "stop"])
+def test_code_for_step_0_takes_effect_once_if_the_first_step_never_ends(cluster, tmp_path, interruption):
+    for result in cluster.run("ab", scale_once, tmp_path / "run", interruption):
+        assert result is None or isinstance(result, raylaunch.PlannedExit)
+    resumed = cluster.run("ab", scale_once, tmp_path / "run")
+    assert resumed == cluster.run("ab", scale_once, tmp_path / "undisturbed")

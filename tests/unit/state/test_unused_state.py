@@ -38,9 +38,10 @@ def slow_warm_up(training, path):
 
 def search_for_a_learning_rate(training, path):
     with raylaunch.State(training.entries, path=path, ignore_warnings=["loop"]) as state:
-        weights = copy.deepcopy(training.model.state_dict())
+        initial = {name: copy.deepcopy(entry.state_dict()) for name, entry in training.entries.items()}
         train(training, range(100))
-        training.model.load_state_dict(weights)
+        for name, entry in training.entries.items():
+            entry.load_state_dict(initial[name])
         train(training, state.steps(3))
 
 

@@ -66,8 +66,7 @@ class OverwriteCheck:
             self._messages.refuse_mistake(
                 "initial_weights",
                 f"{keys[0]} has changed between the creation of the State and its loop. A resume"
-                " would run that code again, on the restored weights. Move it above the State, or run it only if"
-                " state.step == 0",
+                " would run that code again, on the restored weights. Move it above the State",
                 harmless_if="a resume skips that code, or repeating it changes nothing",
             )
 
