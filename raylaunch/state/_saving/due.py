@@ -48,8 +48,6 @@ class Situation(NamedTuple):
     has_pending_request: bool
     #: Whether this step was saved by fewer ranks, and has just been loaded.
     has_just_grown: bool
-    #: Whether a resume from this step would repeat code that the program runs only at the start of its training.
-    would_repeat_set_up: bool
 
 
 class Due(NamedTuple):
@@ -61,8 +59,6 @@ class Due(NamedTuple):
 
 def what_is_due(poll: Poll, situation: Situation) -> Due:
     """Return the saves that begin at this step."""
-    if situation.would_repeat_set_up:
-        return Due(snapshot=False, checkpoint=False)
     checkpoint_can_wait = not (situation.saves_every_step or poll.checkpoint_is_overdue)
     checkpoint = _wants_checkpoint(poll, situation) and not (poll.is_mirroring and checkpoint_can_wait)
     wants_snapshot = checkpoint or not (poll.snapshot_is_too_early or poll.mirror_is_too_early)

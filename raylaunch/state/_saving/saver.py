@@ -129,7 +129,6 @@ class Saver:
             saves_every_step=self.checkpointer.interval == 0,
             has_pending_request=background_step is not None,
             has_just_grown=step == self.restorer.step_of_growth,
-            would_repeat_set_up=step == self.guarded_step,
         )
         if depends_on_mirrors(poll, situation):
             poll = self._snapshotter.update_mirror_status(step, poll, self._peers)
@@ -139,7 +138,9 @@ class Saver:
         if not self._snapshotter.vote.is_running():
             self._snapshotter.wait()  # If the vote has found a NaN, further steps would be wasted.
 
-        if due.snapshot or due.checkpoint:
+        if step == self.guarded_step:
+            self._capturer.capture(step, position)  # This capture records which infinities are deliberate.
+        elif due.snapshot or due.checkpoint:
             # Pending GPU work belongs to the training steps, so wait for it before measuring the cost of saving.
             wait_for_gpus(self._contents.gpus)
             with self._meter.blocking():
