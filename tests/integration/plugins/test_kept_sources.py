@@ -68,6 +68,7 @@ def test_a_new_node_runs_the_first_version(
     assert caplog.text.count(str(module)) == (0 if apply_edits else 1)
 
 
+@pytest.mark.nightly
 def test_a_new_node_reads_the_first_configuration_and_the_latest_progress(changing_nodes, start, tmp_path):
     config, progress = tmp_path / "config.yaml", tmp_path / "progress.json"
     config.write_text("first")
@@ -93,6 +94,7 @@ def test_a_new_node_reads_the_first_configuration_and_the_latest_progress(changi
     assert run.result()[0] == ("first", "7")
 
 
+@pytest.mark.nightly
 def test_the_error_of_a_run_names_an_edit(one_node, start, tmp_path):
     """The function edits its module and then fails, as a run does after a user has renamed a configuration key."""
     module = tmp_path / "reader.py"

@@ -57,6 +57,7 @@ def wait_for_state(name):
     eventually(lambda: Path("state").exists() and Path("state").read_text() == name, f"rank 0 is {name}")
 
 
+@pytest.mark.nightly
 def test_the_slow_loader_of_a_function_on_two_nodes_is_found(two_nodes, start, program):
     run = start(exec, args=(program, {}), num_workers=2, workers_per_node=1)
     wait_for_state("training")

@@ -85,6 +85,7 @@ def launch(cluster, tmp_path):
         print(driver.output())
 
 
+@pytest.mark.nightly
 def test_a_run_starts_from_zero_nodes_and_then_requests_all_others_at_once(cluster, launch):
     driver = launch(minimum=1, maximum=4)
     driver.wait_until(lambda: "waiting for the cluster's autoscaler" in driver.output(), "the message about the wait")

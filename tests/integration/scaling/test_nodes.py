@@ -36,6 +36,7 @@ def occupy():
         remove_placement_group(group)
 
 
+@pytest.mark.nightly
 def test_a_run_returns_from_a_size_that_its_program_does_not_support(two_nodes, occupy, start, tmp_path, caplog):
     """The state exists only in the memory of the first node."""
 

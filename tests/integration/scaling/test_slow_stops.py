@@ -196,6 +196,7 @@ def test_a_write_that_stalls_for_longer_than_a_hang_is_awaited(launch):
     run.exit_code()
 
 
+@pytest.mark.nightly
 def test_a_run_under_pytest_has_the_short_limit(one_node, start, tmp_path, caplog):
     def train():
         raylaunch.get_context().between_steps(0)
