@@ -208,7 +208,7 @@ class StateContents:
     def _watch_parameters(self, traversal: EntryTraversal, names: Collection[str]) -> None:
         # The other ranks' parameters may rightly change, because DDP's constructor gives them those of rank 0.
         is_checked = self._messages.is_first_start and self._peers.rank == 0 and not self.is_driven
-        # Nobody watches the start of a later stage, and the check can't see every condition of the program.
+        # The check can refuse a correct program, so it skips later stages, where a refusal would end a long job.
         if is_checked and not self.classes.has_shown_progress and not has_begun_a_loop():
             self._overwrites.watch(traversal, names)
 

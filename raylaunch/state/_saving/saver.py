@@ -1,7 +1,7 @@
 """Coordinates the snapshots and the checkpoints of a `State` during training.
 
-Each rank has one `Saver` per State. The loop calls `save_if_due` between steps. The ranks then agree on what is due
-(see `schedule.py` and `due.py`), and begin it in the background. `save_now` saves at once, and waits for the result.
+Each rank has one `Saver` per State. The loop calls `save_if_due` between steps. The ranks then agree on the due saves
+(see `schedule.py` and `due.py`), and begin them in the background. `save_now` saves at once, and waits for the result.
 
 No snapshot is sealed from the boundary of a requested checkpoint until the end of its write. A restart in that time
 therefore resumes before the program's call of `save`, and the program requests the checkpoint again.
@@ -104,8 +104,8 @@ class Saver:
         self._requested_copy: CopiedState | None = None
         #: Whether `save_if_due` should begin a checkpoint regardless of the time. All ranks must set this together.
         self.needs_checkpoint = False
-        #: The training's first step, if the set-up has read the progress. Only the program's request saves this step,
-        #: because a resume would run code under `if state.step == 0` again, on its own result.
+        #: The training's first step, if the set-up has read the progress. State saves this step only on request,
+        #: because a resume from it would apply the code under `if state.step == 0` a second time.
         self.guarded_step: int | None = None
 
     def save_if_due(self, step: int, position: Position, *, is_requested: bool, refuse: Callable[[], None]) -> None:
