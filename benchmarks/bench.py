@@ -48,9 +48,13 @@ def scenario_names(text: str) -> list[str]:
     return names
 
 
+def new_folder() -> Path:
+    return Path(ROOT, "build", "bench", f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}")
+
+
 def measure(names: list[str], *, rounds: int) -> dict[str, Result]:
     """Run the rounds. After Ctrl-C, return the results of the finished experiments."""
-    folder = Path(ROOT, "build", "bench", f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}")
+    folder = new_folder()
     folder.mkdir(parents=True)
     print(f"results and outputs: {folder}")
     results: dict[str, Result] = {}

@@ -22,6 +22,7 @@ import torch
 import torch.distributed as dist
 
 import raylaunch
+from benchmarks.programs.save_counter import SaveCounter
 from benchmarks.transformer import ENDLESS, Training
 from raylaunch._client import Client
 from raylaunch._internal.core.protocol.agent_socket import AGENT_SOCKET
@@ -34,20 +35,6 @@ RANKS = 2
 SECONDS = SAVE_INTERVAL_SECONDS + 20
 #: The measurements of one period, by name. Durations are in seconds.
 Figures = dict[str, float]
-
-
-class SaveCounter:
-    """An empty entry of a State, which counts the snapshots and checkpoints."""
-
-    def __init__(self) -> None:
-        self.count = 0
-
-    def state_dict(self) -> Figures:
-        self.count += 1
-        return {}
-
-    def load_state_dict(self, _state: Figures) -> None:
-        pass
 
 
 class Meter:

@@ -20,7 +20,7 @@ import json
 import os
 import sys
 import uuid
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 OURS = "raylaunch"
@@ -49,6 +49,10 @@ class Order:
     ranks: int
     nodes: int = 1
     program: str = TOY
+    #: Whether each rank of a function reserves a GPU.
+    use_gpu: bool = False
+    #: Values that only the program reads.
+    settings: dict[str, Any] = field(default_factory=dict)
 
     def save(self) -> None:
         write(os.path.join(self.folder, "order.json"), asdict(self))

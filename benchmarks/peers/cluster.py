@@ -20,7 +20,10 @@ def cluster_for(order: Order) -> Iterator[int | None]:
     """Start a cluster, and connect this process to its first node. Yields the pid of the second node's raylet."""
     # The head contacts no outside address. Health checks have Ray's defaults: a node is dead after about 15 s.
     reading_cpus = 1 if order.program == SHARDS else 0
-    size: dict[str, Any] = {"num_cpus": order.per_node + reading_cpus}
+    size: dict[str, Any] = {
+        "num_cpus": order.per_node + reading_cpus,
+        "num_gpus": order.per_node if order.use_gpu else 0,
+    }
     cluster = Cluster(initialize_head=True, head_node_args={**size, **own_ray.HEAD_OPTIONS})
     try:
         others = [cluster.add_node(**size) for _ in range(order.nodes - 1)]

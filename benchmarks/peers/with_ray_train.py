@@ -40,7 +40,7 @@ def main(folder: str) -> None:
         train_loop,
         train_loop_config={"folder": folder},
         datasets={"train": numbered_rows} if order.program == SHARDS else None,
-        scaling_config=ScalingConfig(num_workers=(order.per_node, order.ranks)),
+        scaling_config=ScalingConfig(num_workers=(order.per_node, order.ranks), use_gpu=order.use_gpu),
         run_config=RunConfig(
             name="bench", storage_path=folder, failure_config=FailureConfig(max_failures=MAX_RESTARTS)
         ),
