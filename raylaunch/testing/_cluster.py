@@ -19,6 +19,7 @@ import signal
 import tempfile
 import threading
 import uuid
+from collections import Counter
 from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Any, Literal
@@ -84,15 +85,15 @@ class LocalCluster:
     Create the cluster on the main thread, in a process that isn't connected to Ray. The cluster's processes are
     terminated when this process exits, even if it is killed.
 
-    Each node has its own NCCL_HOSTID, so that NCCL treats the nodes as separate hosts. This follows from NCCL's source,
-    and has never run on real GPUs.
-
     Args:
         nodes: The number of nodes.
         cpus: The number of CPUs that each node advertises. It may exceed the machine's CPU count.
         gpus: The number of GPUs of each node. Each node gets its own GPUs, from those in CUDA_VISIBLE_DEVICES. If the
             machine has too few GPUs for all nodes, the GPUs are fake: Ray schedules them, but CUDA can't use them, so
             runs need `backend="gloo"`.
+        share_gpus: Whether several nodes may use the same GPU, so that one GPU is enough for NCCL between any number of
+            nodes. Each node has its own NCCL_HOSTID, so NCCL takes the nodes for separate hosts. The GPUs of one node
+            are still distinct, and each rank needs its own part of the GPU's memory.
         fast_health_checks: Whether Ray should detect a dead node in about 2 seconds instead of 15.
 
     Attributes:
@@ -114,7 +115,9 @@ class LocalCluster:
                 assert run.result().world_size == 1
     """
 
-    def __init__(self, nodes: int = 1, cpus: int = 2, gpus: int = 0, *, fast_health_checks: bool = True) -> None:
+    def __init__(
+        self, nodes: int = 1, cpus: int = 2, gpus: int = 0, *, share_gpus: bool = False, fast_health_checks: bool = True
+    ) -> None:
         check_integer("nodes", nodes, minimum=1)
         self.cpus = check_integer("cpus", cpus, minimum=0)
         self.gpus = check_integer("gpus", gpus, minimum=0)
@@ -130,8 +133,9 @@ class LocalCluster:
         #: The real GPUs that the nodes may take, and those that each node has taken, by the node's id.
         self._real_gpus = _visible_gpus()
         self._gpus_by_node: dict[str, tuple[str, ...]] = {}
-        if len(self._real_gpus) < nodes * gpus:  # The first nodes should be alike, so all their GPUs are fake.
-            self._real_gpus = []
+        self._shares_gpus = share_gpus
+        if len(self._real_gpus) < nodes * gpus and not share_gpus:
+            self._real_gpus = []  # The first nodes should be alike, so all their GPUs are fake.
 
         keeper_settings = KeeperSettings(owner=own_process(), marker=self._marker)
         with tempfile.TemporaryDirectory(prefix="local-cluster-") as directory:  # Only a failed start needs the log.
@@ -260,7 +264,8 @@ class LocalCluster:
         Args:
             cpus: The node's number of CPUs. "auto" selects the cluster's `cpus`.
             gpus: The node's number of GPUs. "auto" selects the cluster's `gpus`. The node may take the GPUs of a dead
-                node. If too few GPUs are free, the node's GPUs are fake.
+                node. With `share_gpus`, it takes the GPUs that the fewest nodes use. If too few GPUs are available, the
+                node's GPUs are fake.
             options: Further node options for Ray, such as `labels={"zone": "a"}` or `resources={"disk": 1}`.
 
         Raises:
@@ -401,17 +406,19 @@ class LocalCluster:
             return {CUDA: "", FAKE_GPUS: "1"} if _installed_gpus() else {}
 
         live_nodes = [node for node in self.nodes if not _has_raylet_exited(node)]
-        taken_gpus = {gpu for node in live_nodes for gpu in self._gpus_by_node[node.node_id]}
-        free_gpus = [gpu for gpu in self._real_gpus if gpu not in taken_gpus]
+        node_counts = Counter(gpu for node in live_nodes for gpu in self._gpus_by_node[node.node_id])
+        available_gpus = [gpu for gpu in self._real_gpus if self._shares_gpus or not node_counts[gpu]]
         if mask is not None and self._real_gpus:
             return {}
-        if count <= len(free_gpus):
-            return {CUDA: ",".join(free_gpus[:count])}
+        if count <= len(available_gpus):
+            return {CUDA: ",".join(sorted(available_gpus, key=node_counts.__getitem__)[:count])}
 
-        if _visible_gpus():
+        if visible_gpus := _visible_gpus():
             logger.warning(
                 "LocalCluster: a node gets fake GPUs, because this machine has too few GPUs to give each node its own."
-                " NCCL can't use fake GPUs, so request fewer GPUs, or use backend='gloo'"
+                " NCCL can't use fake GPUs. To let the nodes share the real GPUs, pass share_gpus=True, and request at"
+                " most gpus=%d for each node. Or use backend='gloo'",
+                len(visible_gpus),
             )
         exported_gpus = device_order(os.environ)
         if count <= len(exported_gpus) and os.environ.get(CUDA) not in NO_GPU_MASKS:

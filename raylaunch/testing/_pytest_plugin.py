@@ -175,8 +175,8 @@ def raylaunch_cluster_factory(
 ) -> Iterator[Callable[..., LocalCluster]]:
     """A function that returns the test's cluster. Call it once per test, with the arguments of `LocalCluster`.
 
-        def test_on_fake_gpus(raylaunch_cluster_factory):
-            cluster = raylaunch_cluster_factory(nodes=1, gpus=2)
+        def test_nccl_between_nodes(raylaunch_cluster_factory):
+            cluster = raylaunch_cluster_factory(nodes=2, gpus=1, share_gpus=True)
 
     Anything that the test leaves running is terminated. The next test reuses the cluster if it passes the same
     arguments and no node was added, drained or killed.

@@ -81,16 +81,27 @@ def test_the_tutorial_trains_with_more_ranks_than_gpus(install_gpus):
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize(("gpus", "masks", "are_fake"), [(1, ["5", "3"], False), (3, [None, None], True)])
-def test_the_nodes_of_a_local_cluster_divide_an_exported_mask(install_gpus, gpus, masks, are_fake):
+@pytest.mark.parametrize(
+    ("options", "masks", "are_fake"),
+    [
+        ("nodes=2, gpus=1", ["5", "3"], False),
+        ("nodes=2, gpus=3", [None, None], True),
+        ("nodes=3, gpus=1, share_gpus=True", ["5", "3", "5"], False),
+        ("nodes=2, gpus=2, share_gpus=True", ["5,3", "5,3"], False),
+        ("nodes=1, gpus=3, share_gpus=True", [None], True),
+    ],
+)
+def test_the_nodes_of_a_local_cluster_divide_an_exported_mask(install_gpus, options, masks, are_fake):
     install_gpus(8, mask="5,3")
     program = f"""
 import psutil
 from raylaunch.testing import LocalCluster
 
-with LocalCluster(nodes=2, gpus={gpus}) as cluster:
+with LocalCluster({options}) as cluster:
     raylets = [psutil.Process(node.all_processes["raylet"][0].process.pid) for node in cluster.nodes]
     assert [raylet.environ().get("CUDA_VISIBLE_DEVICES") for raylet in raylets] == {masks}
     assert all(("RAYLAUNCH_FAKE_GPUS" in raylet.environ()) == {are_fake} for raylet in raylets)
 """
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=LONGEST)
+    process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=LONGEST)
+    assert process.returncode == 0, process.stderr
+    assert ("share_gpus=True" in process.stderr) == are_fake

@@ -29,7 +29,7 @@ typedef struct {
 // What the ranks of a communicator share.
 typedef struct {
     atomic_int arrived;
-    char gpus[MAX_RANKS][128];  // the host name and the index
+    char gpus[MAX_RANKS][128];  // the host and the index
     atomic_long collectives[MAX_RANKS];
     Split splits[MAX_SPLITS];
 } Shared;
@@ -97,9 +97,10 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t *comm, int size, ncclUniqueId id,
     ncclResult_t error = injected_error("ncclCommInitRankConfig");
     if (error) return error;
     log_network();
-    char host[65];
-    gethostname(host, sizeof host);
-    snprintf(shared->gpus[rank], sizeof shared->gpus[rank], "%s:%d", host, physical_gpu(device));
+    char name[65];
+    gethostname(name, sizeof name);
+    const char *host = getenv("NCCL_HOSTID") ?: name;
+    snprintf(shared->gpus[rank], sizeof shared->gpus[rank], "%.100s:%d", host, physical_gpu(device));
     wait_for_all(&shared->arrived, size);
     for (int one = 0; one < size; one++) {
         for (int other = 0; other < one; other++) {
