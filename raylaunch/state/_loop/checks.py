@@ -129,9 +129,7 @@ class StepChecks:
     def finish_step(self) -> None:
         """Check the current step, before it is counted."""
         if not self.omissions.has_updated_entries:
-            parameters = self._contents.pending_gradients.warn()
-            if is_new_run() and not self._contents.is_driven:
-                self.omissions.watch_gradient(parameters)
+            self.omissions.watch_gradient(self._contents.pending_gradients)
         self.omissions.finish_step(may_save_position=bool(self._sources or self._contents.per_rank))
 
         step = self._status.position.step

@@ -333,18 +333,21 @@ def test_a_changed_loader_is_refused_unless_it_is_accepted(tmp_path, caplog, cha
 # -- what is reported or refused -------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("has_scaler", [False, True])
-def test_pending_gradients_are_reported_once(tmp_path, caplog, has_scaler):
-    model = nn.Linear(1, 1)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+@pytest.mark.parametrize(
+    ("has_scaler", "steps_per_update", "is_reported"), [(False, 4, True), (True, 4, False), (False, 1, False)]
+)
+def test_accumulated_gradients_are_reported_once(tmp_path, caplog, has_scaler, steps_per_update, is_reported):
+    """The update calls no optimizer's hook, and each step ends with gradients, as under a CUDA graph."""
+    model = nn.Linear(1, 1, bias=False)
     scaler = torch.amp.GradScaler("cpu", enabled=has_scaler)
-    with raylaunch.State({"model": model, "optimizer": optimizer, "scaler": scaler}, path=tmp_path) as state:
+    with raylaunch.State({"model": model, "scaler": scaler}, path=tmp_path) as state:
         for step in state.steps(8):
-            optimizer.zero_grad(set_to_none=False)
+            if step % steps_per_update == 0:
+                model.zero_grad(set_to_none=False)
             model(torch.ones(1)).backward()
-            if step % 4 == 3:
-                optimizer.step()
-    assert ["batches_per_step" in message for message in said(caplog)] == ([] if has_scaler else [True])
+            if (step + 1) % steps_per_update == 0:
+                model.weight.data.sub_(model.weight.grad)
+    assert ["batches_per_step" in message for message in said(caplog)] == [True] * is_reported
 
 
 def test_without_an_optimizer_hook_the_gradients_are_read_only_in_the_first_steps_that_have_them(monkeypatch):

@@ -1,20 +1,21 @@
 """Sees whether a program accumulates gradients across the loop's steps, so that a resume would lose them.
 
-A step that leaves gradients behind may also have skipped its update, and the program may zero them later. So this
-module watches one such gradient until it is zeroed, or until an optimizer uses it.
+A step that leaves gradients behind may also have skipped its update, and the program may zero them later. A CUDA graph
+even updates the weights without any hook. So this module watches one such gradient until it is zeroed, until a backward
+pass adds to it, or until an optimizer uses it.
 """
 
 from __future__ import annotations
 
 import weakref
 
+import torch
 from torch import Tensor, nn
 from torch.amp import GradScaler
 from torch.optim import Optimizer
 
 from raylaunch.state._entries.objects import parameters_of
-from raylaunch.state._entries.tensors import local_shard
-from raylaunch.state._run.messages import Messages
+from raylaunch.state._entries.tensors import is_sharded, local_shard
 
 #: The number of steps in which a process reads the gradients. Reading waits for the GPU, and under a CUDA graph every
 #: step seems to lack an update, because the optimizer's hooks don't run.
@@ -24,38 +25,27 @@ MAX_GRADIENT_CHECKS = 3
 class PendingGradients:
     """Finds the parameters of the entries that have gradients at the end of a step."""
 
-    def __init__(self, *, rank: int, messages: Messages) -> None:
+    def __init__(self, *, rank: int) -> None:
         self._rank = rank
-        self._messages = messages
         self._check_count = 0
 
     def register(self, stateful_objects: list[object]) -> None:
-        """Record all stateful objects of the entries. Call this method before `warn`."""
+        """Record all stateful objects of the entries. Call this method before `find`."""
         self._has_scaler = any(isinstance(value, GradScaler) and value.is_enabled() for value in stateful_objects)
         self._parameter_owners = [
             weakref.ref(value) for value in stateful_objects if isinstance(value, nn.Module | Optimizer)
         ]
 
-    def warn(self) -> list[Tensor]:
-        """After a step without an update, warn once if parameters have gradients, and return these parameters."""
+    def find(self) -> Tensor | None:
+        """After a step without an update, return a trained parameter that has a gradient, if there is one."""
         # A scaler skips the optimizer's step if gradients overflow.
         if self._has_scaler or self._rank > 0 or self._check_count == MAX_GRADIENT_CHECKS:
-            return []
-        parameters = {parameter for reference in self._parameter_owners for parameter in _parameters_of(reference())}
-        gradients = [(parameter, parameter.grad) for parameter in parameters if parameter.grad is not None]
+            return None
+        parameters = dict.fromkeys(item for owner in self._parameter_owners for item in _parameters_of(owner()))
+        gradients = [(item, item.grad) for item in parameters if item.requires_grad and item.grad is not None]
         if gradients:  # A program may begin with many steps that only collect data.
             self._check_count += 1
-        pending = [parameter for parameter, gradient in gradients if local_shard(gradient).any()]
-        if pending:
-            self._check_count = MAX_GRADIENT_CHECKS
-            self._messages.warn_about_mistake(
-                "gradients",
-                "a step has left gradients behind, because it didn't end with an optimizer's step. Gradients"
-                " aren't saved, so a resume would lose them. Accumulate within one iteration of state.steps, or"
-                " pass micro_batch_size to state.loader, and step after every loader.batches_per_step batches",
-                harmless_if="the gradients are zeroed before their next use, as after a skipped update",
-            )
-        return pending
+        return next((parameter for parameter, gradient in gradients if local_shard(gradient).any()), None)
 
 
 class LeftGradient:
@@ -65,11 +55,21 @@ class LeftGradient:
         self._parameter = parameter
         self._gradient = parameter.grad
         self._has_grown = False
+        #: Whether a later step may have added to the gradient. FSDP2 does that without calling the parameter's hook.
+        self.may_be_accumulated = is_sharded(parameter)
         self._hook = parameter.register_hook(self._before_accumulation)
+
+    @property
+    def is_watched(self) -> bool:
+        return self._gradient is not None
 
     def _before_accumulation(self, _gradient: Tensor) -> None:
         gradient = self._gradient
-        self._has_grown = self._is_present() and gradient is not None and bool(local_shard(gradient).any())
+        # Reading a gradient would break the capture of a CUDA graph.
+        is_capturing = self._parameter.is_cuda and torch.cuda.is_current_stream_capturing()
+        is_readable = self._is_present() and not is_capturing
+        self._has_grown = is_readable and gradient is not None and bool(local_shard(gradient).any())
+        self.may_be_accumulated |= self._has_grown
         if not self._has_grown:
             self.close()
 

@@ -29,10 +29,11 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.swa_utils import AveragedModel
 
 from raylaunch.state._checks.updates import unsaved
-from raylaunch.state._checks.updates.gradients import LeftGradient
+from raylaunch.state._checks.updates.gradients import LeftGradient, PendingGradients
 from raylaunch.state._entries import objects, tree
 from raylaunch.state._entries.walker import NO_PARTS, Parts, once, saved_parts, walk
 from raylaunch.state._run.messages import Messages
+from raylaunch.state._run.run_link import is_new_run
 
 _HARMLESS_IF = {
     "optimizer": "the program restores it, or it may begin again",
@@ -102,11 +103,11 @@ class OmissionCheck:
         if self._is_enabled and self._searches:
             self._first_ids = saved_ids_of(self.entries)
 
-    def watch_gradient(self, parameters: list[Tensor]) -> None:
-        """Refuse the next update if it uses the gradients that these parameters have at the end of this step."""
-        trained = [parameter for parameter in parameters if parameter.requires_grad]
-        if trained:
-            self._left_gradient = LeftGradient(trained[0])
+    def watch_gradient(self, pending: PendingGradients) -> None:
+        """Watch a gradient that this step has left behind, unless the gradient of an earlier step is still watched."""
+        is_watching = self._left_gradient is not None and self._left_gradient.is_watched
+        if not is_watching and (parameter := pending.find()) is not None:
+            self._left_gradient = LeftGradient(parameter)
 
     def close(self) -> None:
         self._leave_open_checks(self)
@@ -122,6 +123,14 @@ class OmissionCheck:
             if getattr(reference(), "last_epoch", last_epoch) != last_epoch:
                 self._idle_schedulers.remove((reference, last_epoch))
                 self._refuse("scheduler", reference())
+        if self._left_gradient is not None and self._left_gradient.may_be_accumulated:
+            self._messages.warn_about_mistake(
+                "gradients",
+                "a step has left gradients behind, because it didn't end with an optimizer's step. Gradients"
+                " aren't saved, so a resume would lose them. Accumulate within one iteration of state.steps, or"
+                " pass micro_batch_size to state.loader, and step after every loader.batches_per_step batches",
+                harmless_if="the gradients are zeroed before their next use, as after a skipped update",
+            )
         self._step += 1
         self._found = None
         self.optimizer_has_stepped = False
@@ -133,7 +142,7 @@ class OmissionCheck:
         if not self._is_enabled:
             self.has_updated_entries = True
             return
-        if self._left_gradient is not None and self._left_gradient.is_used_by(optimizer):
+        if self._left_gradient is not None and self._left_gradient.is_used_by(optimizer) and is_new_run():
             self._messages.refuse_mistake(
                 "gradients",
                 "an update has used the gradients of an earlier step. State saves between steps, and a resume would"
