@@ -139,3 +139,13 @@ def test_other_machines_get_the_users_compiler_caches_but_not_torchs_defaults(tm
     env = {name: value for name, value in os.environ.items() if not name.endswith("_CACHE_DIR")}
     line = [sys.executable, "-c", COPIES_CACHES]
     assert subprocess.check_output(line, env={**env, "TMPDIR": str(tmp_path)}, text=True).split() == ["0", "2"]
+
+
+@pytest.mark.parametrize("register", ["register_state_dict_post_hook", "register_load_state_dict_pre_hook"])
+def test_a_hook_may_change_an_optimizers_state_dict(register):
+    import torch
+
+    optimizer = torch.optim.Adam([torch.zeros(1)])
+    assert torch_private.has_standard_state_dict(optimizer)
+    getattr(optimizer, register)(lambda _optimizer, state: state)
+    assert not torch_private.has_standard_state_dict(optimizer)

@@ -189,6 +189,16 @@ def is_dummy_optimizer_step() -> bool:
     return False
 
 
+def has_standard_state_dict(optimizer: Any) -> bool:
+    """Return whether neither a subclass nor a hook changes an optimizer's state dict, when saving or loading."""
+    base = sys.modules["torch.optim"].Optimizer
+    has_methods = all(
+        getattr(type(optimizer), name) is getattr(base, name) for name in ("state_dict", "load_state_dict")
+    )
+    hook_names = ("_optimizer_state_dict_post_hooks", "_optimizer_load_state_dict_pre_hooks")
+    return has_methods and not any(getattr(optimizer, name, None) for name in hook_names)
+
+
 def group_timeouts() -> list[tuple[str, float]]:
     """Return a pair (process group description, timeout in seconds) for each backend of each process group."""
     c10d = sys.modules.get("torch.distributed.distributed_c10d")

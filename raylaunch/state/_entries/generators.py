@@ -77,6 +77,29 @@ def preserve_cpu_generators() -> Iterator[None]:
         set_generator_states(states)
 
 
+def copy_generator(target: torch.Generator, source: torch.Generator) -> None:
+    """Give a generator the state of another. A CPU and a GPU have different algorithms, so one only seeds the other."""
+    if target.device.type == source.device.type:
+        target.set_state(source.get_state())
+    else:
+        target.manual_seed(derive_seed(_to_bytes(source.get_state())))
+
+
+def unpickle_generator(device: torch.device) -> torch.Generator:
+    """Return the object that receives a pickled generator's state. This machine may lack the generator's GPU."""
+    if device.type != "cuda":
+        return torch.Generator(device)
+    return torch.Generator("cuda") if torch.cuda.is_available() else _GeneratorWithoutGpu()
+
+
+class _GeneratorWithoutGpu(torch.Generator):
+    """A generator of the CPU that takes its seed from the pickled state of a GPU's generator."""
+
+    def __setstate__(self, state: tuple[int, int | None, torch.Tensor]) -> None:
+        _, _, values = state
+        self.manual_seed(derive_seed(_to_bytes(values)))
+
+
 def _to_bytes(state: torch.Tensor) -> bytes:
     return ctypes.string_at(state.data_ptr(), state.numel())
 

@@ -22,6 +22,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from raylaunch._internal.failures.errors import StateError
+from raylaunch._internal.private_apis import torch_private
 from raylaunch.state._entries.tensors import PLAIN_TYPES, is_sharded
 from raylaunch.state._entries.tree import UNNAMED_PARAMETER, attributes_of, is_immutable, named_items
 from raylaunch.state._format import Leaf, Node, SavedObject
@@ -289,7 +290,7 @@ def load_optimizer(optimizer: Optimizer, state: dict[str, Any], saved_parameters
     states: Any = getattr(optimizer, "state", {})  # A wrapper around several optimizers may lack this attribute.
     groups_before = [dict(group) for group in groups]
     has_standard_loading = type(optimizer).load_state_dict is Optimizer.load_state_dict
-    optimizer.load_state_dict(state)
+    _load_beside_host_tensors(optimizer, state, saved_parameters)
 
     # torch replaces `param_groups` and `state` with new containers. Put the original containers back, because the
     # program or a wrapping optimizer may refer to them. Skip this for a subclass that overrides `load_state_dict`,
@@ -307,8 +308,11 @@ def load_optimizer(optimizer: Optimizer, state: dict[str, Any], saved_parameters
         optimizer.param_groups, groups_before, state.get("param_groups", ()), strict=False
     ):
         for name, value in saved_group.items():
-            if _has_same_tensors(value, original_group.get(name)):
-                group[name] = original_group[name]
+            original = original_group.get(name)
+            if _has_same_tensors(value, original):
+                group[name] = original
+            elif isinstance(value, float) and isinstance(original, torch.Tensor) and original.numel() == 1:
+                group[name] = original.fill_(value)  # The earlier job had a plain number.
 
     # torch casts all state to the dtype of its parameter, which would destroy fp32 master weights.
     loaded_states: Any = getattr(optimizer, "state", {})
@@ -317,6 +321,28 @@ def load_optimizer(optimizer: Optimizer, state: dict[str, Any], saved_parameters
         saved_state = state.get("state", {}).get(index)
         if isinstance(saved_state, dict) and parameter.dtype == saved_dtype:
             _undo_casts(loaded_states.get(parameter, {}), saved_state)
+
+
+def _load_beside_host_tensors(optimizer: Optimizer, state: dict[str, Any], saved_parameters: list[list[Leaf]]) -> None:
+    """Call `load_state_dict`, but leave the tensors in host memory that the optimizer has kept there.
+
+    torch (2.13) would move all state to the GPU of its parameter, where offloaded state may not even fit. An optimizer
+    that changes its state dict may have put copies into host memory, so that optimizer chooses the devices itself.
+    """
+    host_tensors = []
+    if torch_private.has_standard_state_dict(without_accelerate(optimizer)):
+        state = {**state, "state": dict(state["state"])}
+        leaves = itertools.chain(*saved_parameters)
+        for index, (parameter, leaf) in enumerate(zip(parameters_of(optimizer), leaves, strict=True)):
+            saved_state = state["state"].get(index)
+            if parameter.is_cuda and leaf.on_gpu and isinstance(saved_state, dict):
+                tensors = {name: value for name, value in saved_state.items() if getattr(value, "is_cpu", False)}
+                state["state"][index] = saved_state | dict.fromkeys(tensors, torch.zeros(()))
+                host_tensors.append((parameter, tensors))
+
+    optimizer.load_state_dict(state)
+    for parameter, tensors in host_tensors:
+        optimizer.state[parameter].update(tensors)
 
 
 def _has_same_tensors(loaded: object, original: object) -> bool:

@@ -38,6 +38,7 @@ import numpy as np
 import torch
 
 from raylaunch._internal.failures.errors import StateError
+from raylaunch.state._entries.generators import unpickle_generator
 from raylaunch.state._format import (
     Definitions,
     Leaf,
@@ -323,7 +324,8 @@ class CheckpointUnpickler(pickle.Unpickler):
     """Unpickles a part of a checkpoint. Early checkpoints refer to `_format.py` by another name."""
 
     def find_class(self, module: str, name: str) -> Any:
-        return super().find_class(Structure.__module__ if module == "raylaunch.state.format" else module, name)
+        definition = super().find_class(Structure.__module__ if module == "raylaunch.state.format" else module, name)
+        return unpickle_generator if definition is torch.Generator else definition
 
 
 def _unpickle(data: bytes, *, find: Callable[[str, str], Any]) -> Structure:
