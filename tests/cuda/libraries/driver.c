@@ -98,6 +98,35 @@ CUresult cuCtxSetCurrent(CUcontext context) {
     return CUDA_SUCCESS;
 }
 
+CUresult cuDevicePrimaryCtxRelease_v2(CUdevice device) { return CUDA_SUCCESS; }
+
+// -- events ----------------------------------------------------------------------------------------------------------
+
+// Only collectives take time, so an event is a position among them. Waiting for it makes no pending copy.
+CUresult cuEventCreate(CUevent *event, unsigned flags) {
+    *event = calloc(1, sizeof(Position));
+    return CUDA_SUCCESS;
+}
+
+CUresult cuEventRecord(CUevent event, CUstream stream) {
+    typeof(&current_position) read_position = dlsym(RTLD_DEFAULT, "current_position");
+    *(Position *)event = read_position();
+    return CUDA_SUCCESS;
+}
+
+CUresult cuEventSynchronize(CUevent event) {
+    typeof(&is_reached) is_complete = dlsym(RTLD_DEFAULT, "is_reached");
+    while (!is_complete(*(Position *)event)) usleep(10000);
+    return CUDA_SUCCESS;
+}
+
+CUresult cuEventDestroy_v2(CUevent event) {
+    free(event);
+    return CUDA_SUCCESS;
+}
+
+CUresult cuThreadExchangeStreamCaptureMode(CUstreamCaptureMode *mode) { return CUDA_SUCCESS; }
+
 // -- what libraries ask when they load the driver --------------------------------------------------------------------
 
 CUresult cuDriverGetVersion(int *version) {

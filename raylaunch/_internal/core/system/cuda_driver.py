@@ -2,7 +2,7 @@
 
 torch counts GPUs through NVML, which lists them even if CUDA can't be initialized. torch also doesn't know whether
 another library has already initialized CUDA. The agent uses this module to check its node, and a rank uses it before
-selecting its device.
+selecting its device, and when it may hang.
 """
 
 from __future__ import annotations
@@ -27,6 +27,9 @@ TIMED_OUT = -1
 TRANSIENT_ERRORS = (3, 100, 802, 999)
 OLD_DRIVER_REMEDY = "upgrade NVIDIA's driver, or install a build of torch for the driver's major version of CUDA"
 
+#: CU_STREAM_CAPTURE_MODE_RELAXED and CU_EVENT_BLOCKING_SYNC in cuda.h.
+_CAPTURE_MODE_RELAXED = 2
+_EVENT_BLOCKING_SYNC = 1
 _PROBE_SCRIPT = f"import ctypes; print(ctypes.CDLL({LIBRARY!r}).cuInit(0))"
 #: torch's ROCm build brings its own runtime library, so only torch can tell whether AMD's GPUs are usable.
 _TORCH_SCRIPT = f"import torch; print({CUDA_SUCCESS} if torch.cuda.is_available() else {CUDA_ERROR_NO_DEVICE})"
@@ -94,6 +97,29 @@ def device_count() -> int:
     count = ctypes.c_int()
     error = driver.cuDeviceGetCount(ctypes.byref(count))  # This call fails unless `cuInit` has been called.
     return count.value if error == CUDA_SUCCESS else 0
+
+
+def wait_for_default_streams() -> None:
+    """Wait for the work that this process has queued so far on the default stream of each GPU that it uses.
+
+    The wait holds neither the GIL nor a CPU core, and doesn't disturb another thread's capture of a CUDA graph. It
+    changes the calling thread's context, so call it in a thread of its own. After an error, it returns at once.
+    """
+    for device in range(device_count()):
+        driver = ctypes.CDLL(LIBRARY)
+        flags, is_in_use = ctypes.c_uint(), ctypes.c_int()
+        driver.cuDevicePrimaryCtxGetState(device, ctypes.byref(flags), ctypes.byref(is_in_use))
+        if not is_in_use:  # A new context would take memory of that GPU.
+            continue
+        context, event = ctypes.c_void_p(), ctypes.c_void_p()
+        driver.cuDevicePrimaryCtxRetain(ctypes.byref(context), device)
+        driver.cuCtxSetCurrent(context)
+        driver.cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED)))
+        driver.cuEventCreate(ctypes.byref(event), _EVENT_BLOCKING_SYNC)
+        driver.cuEventRecord(event, None)
+        driver.cuEventSynchronize(event)
+        driver.cuEventDestroy_v2(event)
+        driver.cuDevicePrimaryCtxRelease_v2(device)
 
 
 def gpu_uuids() -> dict[str, str]:

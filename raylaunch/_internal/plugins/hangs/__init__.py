@@ -26,6 +26,7 @@ code holds the GIL. Just before such a rank is killed, the agent sends it a sign
     driver.py                 writes the stacks of a hung generation to a file
     rank.py                   is the inspector
     rank_flight_recorder.py   reads a rank's incomplete collectives from torch's flight recorder
+    rank_gpu.py               notices a GPU that is stuck in work that the flight recorder doesn't see
     messages.py               defines the inspector's answer, and the function that requests it
     events.py, commands.py    define the coordinator's input and output
 """

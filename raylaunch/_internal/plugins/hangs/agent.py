@@ -7,8 +7,8 @@ At every poll, the agent looks for signs of activity in each rank, starting with
 2. The rank or its child processes have used CPU time or done I/O (`agent_activity.py`).
 3. An inspection shows that the main thread's stack has changed, or that a collective has started or completed.
 
-There is one exception. The CPU time of a rank with an incomplete collective is not a sign of activity, because CUDA
-waits for the GPU in a busy loop.
+There is one exception. The CPU time of a rank with an incomplete collective or a stuck GPU is not a sign of
+activity, because CUDA waits for the GPU in a busy loop.
 
 If a rank shows none of these signs for the whole hang timeout, the agent emits `RankIdle`. If the rank later continues,
 the agent emits `RankActive`. An idle rank may just be waiting for a peer on another node, so only the coordinator can

@@ -38,6 +38,7 @@ from raylaunch._internal.plugins.hangs.rank_flight_recorder import (
     is_enqueuing_collective,
     longest_timeout,
 )
+from raylaunch._internal.plugins.hangs.rank_gpu import GPU_WORK, GpuWatch
 
 #: Matches the modules of debuggers: pdb and its relatives, Ray's debugger, debugpy and PyCharm.
 _DEBUGGER_MODULE = re.compile(r"(bdb|pdb|ray\.util\.rpdb)$|.*pydevd")
@@ -68,6 +69,7 @@ class _Inspector:
 
     def __init__(self) -> None:
         self._recorder = FlightRecorder()
+        self._gpu = GpuWatch()
         self._lock = threading.Lock()
 
     def start(self, _exit_record: Path) -> None:
@@ -76,7 +78,7 @@ class _Inspector:
         atexit.register(self._stop, os.getpid())
 
     def inspect(self, channel: Channel, is_survivor: bool) -> None:
-        channel.send(asdict(self._call(lambda: _inspect(self._recorder, is_survivor=is_survivor))))
+        channel.send(asdict(self._call(lambda: _inspect(self._recorder, self._gpu, is_survivor=is_survivor))))
 
     def export_flight_recorder(self, channel: Channel, _arguments: None) -> None:
         channel.send(self._call(export_traces))
@@ -96,7 +98,7 @@ class _Inspector:
             self._lock.acquire(timeout=ANSWER_TIMEOUT)
 
 
-def _inspect(recorder: FlightRecorder, *, is_survivor: bool) -> Inspection:
+def _inspect(recorder: FlightRecorder, gpu: GpuWatch, *, is_survivor: bool) -> Inspection:
     record = recorder.read()
     main_thread_id = threading.main_thread().ident or 0
     with garbage_collector_paused():  # Before Python 3.11.9, a collection can deadlock this (CPython issue 106883).
@@ -123,12 +125,14 @@ def _inspect(recorder: FlightRecorder, *, is_survivor: bool) -> Inspection:
     is_exiting = not threading.main_thread().is_alive() or _has_collateral_error(current_error)
     recorder_is_on = bool(record.counters)
 
-    operation = record.collectives[0].operation if record.collectives else None
+    is_gpu_stuck = not (record.collectives or is_survivor) and gpu.is_stuck(main_stack)
+    collectives = (GPU_WORK,) if is_gpu_stuck else record.collectives
+    operation = collectives[0].operation if collectives else None
     return Inspection(
         place=describe_place(main_frames, operation),
         stack=main_stack,
         threads="\n\n".join(all_stacks),
-        collectives=record.collectives,
+        collectives=collectives,
         counters=record.counters,
         timeout=longest_timeout(),
         in_training_code=any(frame.module.startswith(_TRAINING_MODULES) for frame in main_frames),
