@@ -28,10 +28,10 @@ PARALLEL := -n 2 --dist loadfile --no-loadscope-reorder --max-worker-restart=0 -
 PYTEST := $(BIN)/pytest $(PARALLEL)
 # Each target runs its tests of the first tier. With NIGHTLY=1, the target also runs its tests with the mark `nightly`.
 TIER := $(if $(NIGHTLY),(nightly or not nightly),not nightly)
-# tests/gpu has no marks, because `make test-gpu` runs all of it. On simulated GPUs, the first tier has two of its tests.
-GPU_TIER := $(if $(NIGHTLY),,-k "actors or fsdp2")
+# tests/gpu has no tiers. It has few files with long tests, so its tests are distributed one by one.
+GPU_PYTEST := $(CUDA_VENV)/bin/pytest --dist load --maxschedchunk=1 --max-worker-restart=0 tests/gpu
 
-.PHONY: help demo examples test test-integration test-all test-hosts test-slurm slurm-packages test-s3 test-cuda test-gpu install-gpu-tests test-beside-gpus soak test-frameworks matrix bench lint types docs test-dist clean
+.PHONY: help demo examples test test-integration test-all test-hosts test-slurm slurm-packages test-s3 test-cuda test-gpu install-gpu-tests test-beside-gpus soak test-frameworks matrix bench bench-gpu lint types docs test-dist clean
 
 help:
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 19
@@ -126,13 +126,14 @@ $(MINIO)/bin/minio: | $(READY)
 
 test-cuda: $(CUDA_READY)  ## torch's CUDA build on simulated GPUs: needs gcc and 6 GB of disk
 	$(CUDA_VENV)/bin/pytest $(PARALLEL) -m "$(TIER)" tests/cuda
-	env -u CUDA_VISIBLE_DEVICES $(WORKSTATION) 2 $(CUDA_VENV)/bin/pytest $(PARALLEL) --dist load $(GPU_TIER) tests/gpu
+	env -u CUDA_VISIBLE_DEVICES $(WORKSTATION) 1 $(GPU_PYTEST) -n 2 --durations=10
+	$(if $(NIGHTLY),env -u CUDA_VISIBLE_DEVICES $(WORKSTATION) 2 $(GPU_PYTEST) -n 2 --durations=10)
 
 # The GPUs and their driver are checked first, so that a machine that can't run the tests needn't install 6 GB.
-test-gpu:  ## train, kill and resume on two real GPUs, and print a table for a bug report
+test-gpu:  ## train, kill and resume with NCCL on a real GPU, and print a table for a bug report
 	@$(PYTHON) tests/gpu/devices.py
 	@$(MAKE) --no-print-directory --silent $(GPU_READY)
-	$(CUDA_VENV)/bin/pytest tests/gpu
+	$(GPU_PYTEST) -n auto
 
 install-gpu-tests: $(GPU_READY)  ## only install what test-gpu needs, for example on a login node without GPUs
 
@@ -155,6 +156,10 @@ matrix:  ## the demo and some tests on every supported Python, with old and new 
 
 bench: $(BENCH_READY)  ## compare raylaunch with torchrun, Ray Train and mp.spawn, and rewrite the tables: about 100 minutes on 2 idle cores
 	$(BIN)/python -m benchmarks.bench --write
+
+# Only a real GPU's figures may replace the table. Elsewhere, the benchmark trains a tiny model, and only prints.
+bench-gpu: $(GPU_READY)  ## launches, recoveries and snapshots of a Llama with 13 GB of state on one GPU: about 10 minutes
+	$(CUDA_VENV)/bin/python -m benchmarks.gpu $$($(PYTHON) tests/gpu/devices.py 2>/dev/null && echo --write)
 
 lint: $(READY)  ## style, formatting, import rules and spelling
 	$(BIN)/ruff check

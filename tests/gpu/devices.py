@@ -1,4 +1,4 @@
-"""Exits with a message unless CUDA can use two GPUs. This program needs only Python, so it can precede pip.
+"""Exits with a message unless CUDA can use a GPU. This program needs only Python, so it can precede pip.
 
 The driver must also support the torch that `make test-gpu` installs, unless the option `--any-driver` is given.
 """
@@ -23,7 +23,7 @@ OWN_TORCH_ADVICE = (
 def describe_missing_gpus(reason: str) -> str:
     mask = os.environ.get("CUDA_VISIBLE_DEVICES")
     return (
-        f"These tests need two GPUs, but {reason}. Check `nvidia-smi` and CUDA_VISIBLE_DEVICES, which is"
+        f"These tests need a GPU, but {reason}. Check `nvidia-smi` and CUDA_VISIBLE_DEVICES, which is"
         f" {'not set' if mask is None else repr(mask)}.\n"
         "On a login node, `make install-gpu-tests` prepares the tests for a node with GPUs."
         " `make test-cuda` runs the same tests on simulated GPUs."
@@ -35,8 +35,8 @@ def check_gpus(driver: ctypes.CDLL) -> str:
     error = driver.cuInit(0) or driver.cuDeviceGetCount(ctypes.byref(count))
     if error:
         return describe_missing_gpus(f"CUDA can't start (error {error})")
-    if count.value < 2:
-        return describe_missing_gpus(f"CUDA sees only {count.value}")
+    if count.value == 0:
+        return describe_missing_gpus("CUDA sees none")
     return ""
 
 

@@ -5,14 +5,16 @@ from __future__ import annotations
 import itertools
 import os
 import signal
-import statistics
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import raylaunch
 
-SNAPSHOT_MEGABYTES = 100
+STEPS = 8
+DEADLY_STEP = 6
+#: The last snapshot before a failure may not have been committed.
+SURVIVING_STEPS = (DEADLY_STEP - 1, DEADLY_STEP)
 
 
 def describe_ranks() -> list[dict]:
@@ -34,27 +36,50 @@ def describe_ranks() -> list[dict]:
     return ranks
 
 
-def assert_nccl_on_distinct_gpus(ranks: list[dict], *, world_size: int) -> None:
-    assert len({rank["gpu"] for rank in ranks}) == world_size, ranks
+def assert_nccl(ranks: list[dict], *, world_size: int, gpu_count: int) -> None:
+    """Check that the ranks have communicated through NCCL, and have shared GPUs only if the machine has too few."""
+    assert len({rank["gpu"] for rank in ranks}) == min(world_size, gpu_count), ranks
     assert all("nccl" in rank["backend"] for rank in ranks), ranks
     assert [rank["total"] for rank in ranks] == [world_size] * world_size, ranks
+
+
+def assert_resumed_exactly(ranks: Iterable[dict], *, first_steps: tuple[int, ...] = SURVIVING_STEPS) -> None:
+    first_rank, *_ = ranks
+    for rank in ranks:
+        assert rank["first_step"] in first_steps
+        assert rank["weights"] == rank["undisturbed_weights"] == first_rank["weights"]
+        assert rank["weights"] != rank["initial_weights"]
+
+
+def kill() -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def is_deadly(step: int) -> bool:
+    """Return whether this rank fails now. The last rank does, once."""
+    context = raylaunch.get_context()
+    return step == DEADLY_STEP and context.generation == 1 and context.rank == context.world_size - 1
+
+
+def weights_of(model) -> list[float]:
+    import torch
+    from torch.distributed.tensor import DTensor
+
+    weights = [weight.full_tensor() if isinstance(weight, DTensor) else weight for weight in model.parameters()]
+    return torch.cat([weight.flatten() for weight in weights]).tolist()
 
 
 class Training:
     """A model with dropout and AdamW, whose weights also depend on the GPU's generator and on the optimizer's state."""
 
-    def __init__(self, parallelism: str) -> None:
+    def __init__(self) -> None:
         import torch
         import torch.distributed as dist
-        from torch.distributed.fsdp import fully_shard
 
         torch.manual_seed(0)
         torch.cuda.manual_seed(dist.get_rank())
         layers = torch.nn.Sequential(torch.nn.Linear(4, 7), torch.nn.Dropout(), torch.nn.Linear(7, 4)).cuda()
-        if parallelism == "fsdp2":
-            self.model = fully_shard(layers, mesh=dist.init_device_mesh("cuda", (dist.get_world_size(),)))
-        else:
-            self.model = torch.nn.parallel.DistributedDataParallel(layers)
+        self.model = torch.nn.parallel.DistributedDataParallel(layers)
         self.optimizer = torch.optim.AdamW(self.model.parameters())
         self.entries = {"model": self.model, "optimizer": self.optimizer}
 
@@ -67,33 +92,27 @@ class Training:
         self.optimizer.zero_grad()
         return loss.item()
 
-    def train(self, steps: Iterable[int], *, deadly_step: int | None = None) -> list[float]:
-        """Make the steps, and return the weights. In the first generation, rank 1 dies before `deadly_step`."""
-        import torch
-        from torch.distributed.tensor import DTensor
-
-        context = raylaunch.get_context()
+    def train(self, steps: Iterable[int], *, fault: Callable[[], None] | None = None) -> list[float]:
+        """Make the steps, and return the weights. The last rank calls `fault` once, before `DEADLY_STEP`."""
         for step in steps:
-            if step == deadly_step and context.generation == 1 and context.rank == 1:
-                os.kill(os.getpid(), signal.SIGKILL)
+            if fault is not None and is_deadly(step):
+                fault()
             self.step()
-        weights = [
-            weight.full_tensor() if isinstance(weight, DTensor) else weight for weight in self.model.parameters()
-        ]
-        return torch.cat([weight.flatten() for weight in weights]).tolist()
+        return weights_of(self.model)
 
 
-def train_with_state(parallelism: str, *, steps: int, path: Path | None = None, deadly_step: int | None = None) -> dict:
+def train_with_state(*, steps: int = STEPS, path: Path | None = None, fault: Callable[[], None] | None = kill) -> dict:
     """Train with State. Then repeat the whole training without State, for comparison."""
-    training = Training(parallelism)
+    training = Training()
     with raylaunch.State(training.entries, path=path, overhead="every_step") as state:
         first_step = state.step
-        weights = training.train(state.steps(steps), deadly_step=deadly_step)
+        weights = training.train(state.steps(steps), fault=fault)
     return {
+        "ranks": describe_ranks(),
         "first_step": first_step,
         "weights": weights,
-        "initial_weights": Training(parallelism).train(range(0)),
-        "undisturbed_weights": Training(parallelism).train(range(steps)),
+        "initial_weights": Training().train(range(0)),
+        "undisturbed_weights": Training().train(range(steps)),
     }
 
 
@@ -122,34 +141,24 @@ def evaluate_a_background_checkpoint(path: Path) -> dict:
     }
 
 
-def train_until(stop_file: Path, *, slow_rank: int | None = None) -> dict:
-    """Train until the file exists. Rank 0 reports the first step of each generation."""
+def train_until(stop_file: Path, *, slow_rank: int | None = None) -> str | None:
+    """Train until the file exists, and return the actor's id. Rank 0 reports the first step of each generation."""
     import ray
     import torch
 
     context = raylaunch.get_context()
     ranks = describe_ranks()
-    training = Training("ddp")
+    training = Training()
     for step in itertools.count():
         training.step()
         if step == 0 and context.rank == 0:
-            context.report({"ranks": ranks, "time": time.time()})
+            context.report({"ranks": ranks})
         should_stop = torch.tensor([float(stop_file.exists())], device="cuda")
         torch.distributed.all_reduce(should_stop)
         if should_stop.item():
             break
         time.sleep(0.3 if context.rank == slow_rank else 0.1)
-    return {"actor": ray.get_runtime_context().get_actor_id(), "snapshot_seconds": measure_snapshot()}
-
-
-def measure_snapshot() -> float:
-    """Return the median duration of a step that only takes a snapshot of a replicated tensor, in seconds."""
-    import torch
-
-    tensor = torch.zeros(SNAPSHOT_MEGABYTES * 10**6 // 4, device="cuda")
-    with raylaunch.State({"tensor": tensor}, overhead="every_step") as state:
-        times = [time.monotonic() for _ in state.steps(8)]
-    return statistics.median(later - earlier for earlier, later in itertools.pairwise(times))
+    return ray.get_runtime_context().get_actor_id()
 
 
 def train_with_rays_helpers() -> dict:

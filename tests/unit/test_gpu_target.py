@@ -63,8 +63,7 @@ def machine(tmp_path):
     ("gpus", "version", "named"),
     [
         (2, 12080, ["12.8", "pytest tests/gpu"]),
-        (1, 12040, ["12.4", "two GPUs"]),
-        (1, 13000, ["two GPUs"]),
+        (0, 12040, ["12.4", "need a GPU"]),
         (0, 13000, ["make install-gpu-tests"]),
     ],
 )
@@ -77,9 +76,9 @@ def test_an_unfit_machine_is_refused_before_the_installation(machine, gpus, vers
         assert text in result.stderr
 
 
-@pytest.mark.parametrize("version", [13000, 13020, 14000])
-def test_a_fit_machine_installs_and_tests(machine, version):
-    machine.install_driver(gpus=2, version=version)
+@pytest.mark.parametrize(("gpus", "version"), [(1, 13000), (2, 13020), (8, 14000)])
+def test_a_fit_machine_installs_and_tests(machine, gpus, version):
+    machine.install_driver(gpus=gpus, version=version)
     assert machine.make("test-gpu").returncode == 0
     assert machine.calls() == ["pip", "pytest"]
 

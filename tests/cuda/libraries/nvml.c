@@ -4,6 +4,7 @@
 #include "simulation.h"
 
 #define NVML_SUCCESS 0
+#define NVML_ERROR_NOT_SUPPORTED 3
 
 // A GPU's index plus one, so that no handle is NULL.
 typedef uintptr_t Handle;
@@ -33,3 +34,10 @@ int nvmlDeviceGetUUID(Handle handle, char *uuid, unsigned size) {
     format_uuid(handle - 1, uuid);
     return NVML_SUCCESS;
 }
+
+// With these, torch would list a GPU's processes in its message about a lack of memory.
+int nvmlDeviceGetHandleByPciBusId_v2(const char *id, Handle *handle) { return NVML_ERROR_NOT_SUPPORTED; }
+int nvmlDeviceGetComputeRunningProcesses(void) { return NVML_ERROR_NOT_SUPPORTED; }
+int nvmlDeviceGetNvLinkRemoteDeviceType(void) { return NVML_ERROR_NOT_SUPPORTED; }
+int nvmlDeviceGetNvLinkRemotePciInfo_v2(void) { return NVML_ERROR_NOT_SUPPORTED; }
+int nvmlSystemGetCudaDriverVersion_v2(void) { return NVML_ERROR_NOT_SUPPORTED; }

@@ -33,6 +33,19 @@ static cudaError_t spin_until(Position position) {
 
 cudaError_t cudaDriverGetVersion(int *version) { return (cudaError_t)cuDriverGetVersion(version); }
 
+static CUresult unsupported(void) { return CUDA_ERROR_NOT_SUPPORTED; }
+
+// Before torch reports a lack of memory, it looks up many functions of the driver, and requires that all of them exist.
+cudaError_t cudaGetDriverEntryPointByVersion(
+    const char *name, void **function, unsigned version, unsigned long long flags,
+    enum cudaDriverEntryPointQueryResult *status
+) {
+    cuGetProcAddress(name, function, version, flags, NULL);
+    if (*function == NULL) *function = unsupported;
+    if (status != NULL) *status = cudaDriverEntryPointSuccess;
+    return cudaSuccess;
+}
+
 cudaError_t cudaGetDeviceCount(int *count) {
     int version;
     cuDriverGetVersion(&version);
