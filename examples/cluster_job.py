@@ -3,7 +3,6 @@
     ray job submit --working-dir examples -- python cluster_job.py --checkpoints /shared/digits
 
 The driver needs scikit-learn for the data. Without GPUs, add `--cpu --workers 2`.
-The script has run only on CPUs and on simulated GPUs.
 The script connects as `ray.init()` does, and resumes from the latest checkpoint. The job fails if the run fails.
 """
 

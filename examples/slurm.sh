@@ -3,7 +3,7 @@
 #
 #     sbatch examples/slurm.sh
 #
-# The job has never run on real GPUs. Without GPUs, remove --gpus-per-node, and pass --cpu to the program.
+# Without GPUs, remove --gpus-per-node, and pass --cpu to the program.
 #
 #SBATCH --job-name=digits
 #SBATCH --nodes=2

@@ -37,7 +37,7 @@ def evaluate(
     All ranks call `measure` equally often, as DDP and FSDP require. A rank that has run out of batches gets the last
     batch again, and that result is discarded. So return everything that you want to keep, instead of storing it.
 
-    This function has never run on a GPU. With NCCL, each rank must have called `torch.cuda.set_device`.
+    With NCCL, each rank must have called `torch.cuda.set_device`.
 
     Example:
         ::

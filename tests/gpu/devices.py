@@ -16,7 +16,7 @@ TORCH_CUDA = 13
 OWN_TORCH_ADVICE = (
     "To test with your own build of torch (2.9 or later), activate its environment, and run:\n"
     "    python -m pip install -e '.[test-gpu]'\n"
-    "    python -m pytest tests/gpu"
+    "    python -m pytest -n auto tests/gpu"
 )
 
 

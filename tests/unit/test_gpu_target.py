@@ -62,7 +62,7 @@ def machine(tmp_path):
 @pytest.mark.parametrize(
     ("gpus", "version", "named"),
     [
-        (2, 12080, ["12.8", "pytest tests/gpu"]),
+        (2, 12080, ["12.8", "pytest -n auto tests/gpu"]),
         (0, 12040, ["12.4", "need a GPU"]),
         (0, 13000, ["make install-gpu-tests"]),
     ],

@@ -1,7 +1,7 @@
 """Copies tensors from GPUs into the pinned memory of a snapshot part, on a separate CUDA stream.
 
 Training is blocked until the GPU's pending work and the copy have finished. This is the only approach that is safe
-regardless of which streams the program uses (ADR 32). This module has only been run on simulated GPUs.
+regardless of which streams the program uses (ADR 32).
 """
 
 from __future__ import annotations
