@@ -115,10 +115,12 @@ def wait_for_default_streams() -> None:
         driver.cuDevicePrimaryCtxRetain(ctypes.byref(context), device)
         driver.cuCtxSetCurrent(context)
         driver.cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED)))
-        driver.cuEventCreate(ctypes.byref(event), _EVENT_BLOCKING_SYNC)
-        driver.cuEventRecord(event, None)
-        driver.cuEventSynchronize(event)
-        driver.cuEventDestroy_v2(event)
+        # This call fails while a blocking stream is captured. Any use of the default stream would end that capture.
+        if driver.cuStreamIsCapturing(None, ctypes.byref(ctypes.c_int())) == CUDA_SUCCESS:
+            driver.cuEventCreate(ctypes.byref(event), _EVENT_BLOCKING_SYNC)
+            driver.cuEventRecord(event, None)
+            driver.cuEventSynchronize(event)
+            driver.cuEventDestroy_v2(event)
         driver.cuDevicePrimaryCtxRelease_v2(device)
 
 
