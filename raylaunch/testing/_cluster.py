@@ -1,11 +1,12 @@
 """`LocalCluster`: a Ray cluster of several nodes on this machine, for tests that kill, pause or drain parts of it.
 
-The cluster is built on `ray.cluster_utils`. Each node is a separate raylet, and all nodes share one IP address. The
+The cluster is built on `ray.cluster_utils`. Each node is a separate raylet, and all nodes listen on loopback. The
 pytest plugin uses `ClusterCache` to reuse a cluster between tests.
 
 A LocalCluster doesn't affect other Ray clusters on the machine. Ray 2.60 normally writes the address of the newest
 cluster to a file, which a plain `ray.init()` reads, but a LocalCluster suppresses that file. Instead, it sets
-RAY_ADDRESS while this process is connected, so that only the programs started by the test find the cluster.
+RAY_ADDRESS and a token of its own while this process is connected, so that only the programs started by the test find
+the cluster, and may use it.
 """
 
 from __future__ import annotations
@@ -15,12 +16,13 @@ import glob
 import itertools
 import logging
 import os
+import secrets
 import signal
 import tempfile
 import threading
 import uuid
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
 from typing import Any, Literal
 
@@ -34,18 +36,19 @@ from raylaunch._deadlines import Deadline
 from raylaunch._internal.core.coordinator.actor import NAMESPACE, Member, Status, actor_name
 from raylaunch._internal.core.driver.connection import close_own_connection
 from raylaunch._internal.core.driver.loop import abandon_all_runs
+from raylaunch._internal.core.driver.private_ray import off_the_network
 from raylaunch._internal.core.driver.signals import replace_handlers
 from raylaunch._internal.core.node.processes import find_marked, find_tree, kill_tree
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.exit_record import locate_ranks
 from raylaunch._internal.core.rank.progress import wait_until
-from raylaunch._internal.core.system import own_ray
+from raylaunch._internal.core.system import auth_token, own_ray
 from raylaunch._internal.core.system.cuda_driver import gpu_uuids
-from raylaunch._internal.core.system.env import CUDA, FAKE_GPUS, NCCL_HOST_ID, NO_GPU_MASKS, device_order
+from raylaunch._internal.core.system.env import CUDA, FAKE_GPUS, LOCAL_CLUSTER, NCCL_HOST_ID, NO_GPU_MASKS, device_order
 from raylaunch._internal.core.system.paths import log_root
 from raylaunch._internal.core.system.procfs import environ_of, own_process
 from raylaunch._internal.core.system.ray_limits import object_store_bytes, save_address_space
-from raylaunch._internal.core.system.temporary_env import environment, set_environment
+from raylaunch._internal.core.system.temporary_env import environment
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.job_cluster.keeper import Keeper, KeeperSettings
 from raylaunch._internal.job_cluster.slurm import GPU_DEVICE_FILES
@@ -85,6 +88,9 @@ class LocalCluster:
     Create the cluster on the main thread, in a process that isn't connected to Ray. The cluster's processes are
     terminated when this process exits, even if it is killed.
 
+    The cluster listens only on loopback, and requires a token of its own unless RAY_AUTH_MODE is "disabled". While this
+    process is connected, its environment has all that a subprocess needs for `ray.init()`.
+
     Args:
         nodes: The number of nodes.
         cpus: The number of CPUs that each node advertises. It may exceed the machine's CPU count.
@@ -98,7 +104,7 @@ class LocalCluster:
 
     Attributes:
         nodes: The live nodes, as Ray's node objects with a `node_id` attribute. The driver runs on the first node.
-        address: The address that another process can pass to `ray.init`.
+        address: The address that a subprocess can pass to `ray.init`.
         log_dir: Ray's log directory, which contains the workers' output and is kept after shutdown. The journals of the
             runs are in its subdirectory `raylaunch`.
 
@@ -128,7 +134,7 @@ class LocalCluster:
         self.address = ""
         self.log_dir = ""
         #: Every process of the cluster inherits this environment variable.
-        self._marker = ("RAYLAUNCH_LOCAL_CLUSTER", uuid.uuid4().hex)
+        self._marker = (LOCAL_CLUSTER, uuid.uuid4().hex)
         self._cluster = Cluster()
         #: The real GPUs that the nodes may take, and those that each node has taken, by the node's id.
         self._real_gpus = _visible_gpus()
@@ -141,8 +147,9 @@ class LocalCluster:
         with tempfile.TemporaryDirectory(prefix="local-cluster-") as directory:  # Only a failed start needs the log.
             self._keeper = Keeper(keeper_settings, log_directory=directory, environ=os.environ)
 
-        #: The value that RAY_ADDRESS had before `connect`.
-        self._previous_ray_address: str | None = None
+        self._token = None if auth_token.is_disabled() else secrets.token_hex(32)
+        #: Undoes the changes that `connect` has made to this process.
+        self._connection = contextlib.ExitStack()
         self._is_connected = False
         #: Whether a node was added, drained or removed after the cluster had started.
         self._nodes_changed = False
@@ -173,13 +180,24 @@ class LocalCluster:
         self._disconnect()  # Clean up, in case the test has called ray.shutdown() itself.
         _check_not_connected()
 
-        self._previous_ray_address = os.environ.get(RAY_ADDRESS)
-        os.environ[RAY_ADDRESS] = self.address
+        self._connection.enter_context(self._access())
+        self._connection.enter_context(environment({RAY_ADDRESS: self.address}))
         self._is_connected = True
         # Pass the address explicitly, because a plain ray.init() may connect to another cluster on this machine.
         debugger = {"PYTHONBREAKPOINT": os.environ.get("PYTHONBREAKPOINT")}  # `ray.init` sets this variable.
         with sigterm_untouched(), environment(debugger), ray_private.without_uv_upload():
             ray.init(address=self.address, log_to_driver=False)
+
+    @contextlib.contextmanager
+    def _access(self) -> Iterator[None]:
+        """Let this process and its new children reach the cluster during the block. A connected process already can."""
+        with contextlib.ExitStack() as undo:
+            if not self._is_connected:
+                undo.enter_context(off_the_network())
+                mode, token = os.environ.get("RAY_AUTH_MODE"), os.environ.get("RAY_AUTH_TOKEN")
+                undo.callback(ray_private.set_credentials, mode=mode, token=token)
+                ray_private.set_credentials(mode="token" if self._token else "disabled", token=self._token)
+            yield
 
     def _disconnect(self) -> None:
         """Disconnect from the cluster. This terminates this process's runs, actors and placement groups.
@@ -201,7 +219,7 @@ class LocalCluster:
                 thread.join(deadline.remaining)
             ray.shutdown()
         finally:
-            set_environment({RAY_ADDRESS: self._previous_ray_address})
+            self._connection.close()
 
         stuck_threads = [thread.name for thread in run_threads if thread.is_alive()]
         if stuck_threads:
@@ -291,6 +309,7 @@ class LocalCluster:
             **given_variables,
         }
         with (
+            self._access(),
             own_ray.starting(own_ray.VARIABLES | save_address_space()),
             ray_private.supervise_raylet_start(),
             ray_private.preserve_address_file(),
@@ -365,7 +384,7 @@ class LocalCluster:
         finally:
             self.nodes.clear()
             try:
-                with ray_private.preserve_address_file():
+                with self._access(), ray_private.preserve_address_file():
                     self._cluster.shutdown()
             finally:
                 self._keeper.close()

@@ -57,7 +57,7 @@ def test_a_script_has_torchruns_environment_and_output(one_node, command, tmp_pa
         assert (env["WORLD_SIZE"], env["LOCAL_WORLD_SIZE"], env["GROUP_WORLD_SIZE"]) == ("3", "3", "1")
         assert (env["TORCHELASTIC_RUN_ID"], env["TORCHELASTIC_MAX_RESTARTS"]) == ("job-7", "2")
         assert (env["ROLE_NAME"], env["MY_FLAG"], env["OMP_NUM_THREADS"]) == ("trainer", "on", "1")
-        assert not [name for name in env if name.startswith(("RAY_ADDRESS", "RAY_JOB_", "RAY_AUTH_", "SLURM_"))]
+        assert not [name for name in env if name.startswith(("RAY_ADDRESS", "RAY_JOB_", "SLURM_"))]
         assert env["PYTHONBREAKPOINT"] == "0"  # not Ray's debugger
         assert env["WANDB_RUN_ID"] == ("job-7" if rank == "0" else f"job-7-rank{rank}")
         assert (tmp_path / "runs/job-7/latest/generation_1" / rank / "stdout.log").read_text() == f"hello from {rank}\n"

@@ -21,6 +21,7 @@ import ray.exceptions
 from raylaunch._internal.core.driver import discovery
 from raylaunch._internal.core.driver.console_logging import announcing_wait
 from raylaunch._internal.core.driver.discovery import Raylet, raylets
+from raylaunch._internal.core.system.env import LOCAL_CLUSTER
 from raylaunch._internal.core.system.paths import make_as_rays_user
 from raylaunch._internal.core.system.procfs import environ_of
 from raylaunch._internal.core.system.temporary_env import environment
@@ -153,11 +154,11 @@ def _adopt_credentials(address: str) -> None:
     """Authenticate in the same way as the current user's raylet for the cluster at `address`.
 
     `ray start` sets RAY_AUTH_MODE for Ray's own processes, but `ray.init` doesn't detect the setting (Ray 2.60). A
-    job's cluster also has a token of its own.
+    job's cluster and a `LocalCluster` also have tokens of their own.
     """
     for raylet in raylets():
         if raylet.is_own and raylet.has_port_of(address) and (environ := environ_of(raylet.process.pid)):
-            if raylet.belongs_to_job():
+            if raylet.belongs_to_job() or LOCAL_CLUSTER in environ:
                 ray_private.set_credentials(mode=environ.get("RAY_AUTH_MODE"), token=environ.get("RAY_AUTH_TOKEN"))
             elif environ.get("RAY_AUTH_MODE") == "token" and "RAY_AUTH_MODE" not in os.environ:
                 ray_private.use_own_token()

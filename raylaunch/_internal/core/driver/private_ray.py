@@ -10,7 +10,7 @@ import glob
 import math
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent import futures
 from typing import Any
 
@@ -52,10 +52,7 @@ def start_private_ray(spec: RunSpec, init_options: Mapping[str, Any]) -> None:
             own_ray.starting(own_ray.VARIABLES | outage_variables | save_address_space()),
             ray_private.start_ray_in_new_sessions(),
             ray_private.supervise_raylet_start(),
-            ray_private.on_loopback(),
-            # This variable has the same effect in Ray's own processes.
-            environment({"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}),
-            _without_metrics_on_ipv6(),
+            off_the_network(),
             ray_private.without_uv_upload(),
             # The runtime_env of a Ray job refers to packages that only the job's cluster has.
             environment({discovery.RAY_JOB_CONFIG: None}),
@@ -83,14 +80,18 @@ def start_private_ray(spec: RunSpec, init_options: Mapping[str, Any]) -> None:
     _own_sessions.add(ray.get_runtime_context().get_session_name())
 
 
-def _without_metrics_on_ipv6() -> contextlib.AbstractContextManager[None]:
-    """Return a context manager that turns Ray's metrics off if Ray's address is an IPv6 address.
+@contextlib.contextmanager
+def off_the_network() -> Iterator[None]:
+    """Let Ray use the loopback address during the block, in this process and in the processes that it starts.
 
     On a host with only IPv6, Ray 2.60 takes ::1 for loopback. Its exporter of metrics can bind only IPv4 addresses, and
-    the exporter's failure would end the whole node.
+    the exporter's failure would end the whole node. So the metrics are turned off there.
     """
-    is_ipv6 = ":" in ray.util.get_node_ip_address()
-    return environment({"RAY_enable_metrics_collection": "0"} if is_ipv6 else {})
+    with ray_private.on_loopback():
+        is_ipv6 = ":" in ray.util.get_node_ip_address()
+        metrics = {"RAY_enable_metrics_collection": "0"} if is_ipv6 else {}
+        with environment({"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", **metrics}):
+            yield
 
 
 def _call_in_lasting_thread(function: Callable[[], None]) -> None:

@@ -19,6 +19,8 @@ if TYPE_CHECKING:  # keeps `import raylaunch` fast
 
 #: `raylaunch.testing` sets this variable on nodes with fake GPUs. Ranks on such nodes don't use CUDA.
 FAKE_GPUS = "RAYLAUNCH_FAKE_GPUS"
+#: `raylaunch.testing` marks all processes of a `LocalCluster` with this variable.
+LOCAL_CLUSTER = "RAYLAUNCH_LOCAL_CLUSTER"
 #: NCCL 2.30 identifies a host by this variable if it is set, and otherwise by the hostname and the kernel's boot id.
 NCCL_HOST_ID = "NCCL_HOSTID"
 #: A worker has this variable if its run uses GPUs. CUDA_VISIBLE_DEVICES can't tell, because a rank may have no mask.
