@@ -92,7 +92,7 @@ class FitHandler:
         #: Closing this stack reverts every method and setting of the Trainer that the handler has replaced.
         self._undo = contextlib.ExitStack()
         self._size_adapter = WorldSizeAdapter(trainer, self._undo, options)
-        self.loaders = LoaderTracker(trainer, self._size_adapter)
+        self.loaders = LoaderTracker(trainer, self._size_adapter, ignored=options["ignore_warnings"])
         self._checkpoint_names = CheckpointNames(trainer, path)
         self._callbacks_without_dirpath = [
             callback for callback in find_callbacks(trainer, "ModelCheckpoint") if callback.dirpath is None

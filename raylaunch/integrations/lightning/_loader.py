@@ -5,7 +5,7 @@ Lightning passes every new loader to its strategy's `process_dataloader`. `FitHa
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 from torch.utils.data import SubsetRandomSampler, WeightedRandomSampler
@@ -24,9 +24,10 @@ from raylaunch.state._framework import (
 class LoaderTracker:
     """Prepares the loaders of one call of `fit`, and remembers the current training loader."""
 
-    def __init__(self, trainer: Any, size_adapter: WorldSizeAdapter) -> None:
+    def __init__(self, trainer: Any, size_adapter: WorldSizeAdapter, *, ignored: Collection[str]) -> None:
         self._trainer = trainer
         self._size_adapter = size_adapter
+        self._ignored = ignored
         self._fallback_reason: str | None = None
         self.train_loader: Any = None
         #: The epoch in which `train_loader` was created.
@@ -80,7 +81,7 @@ class LoaderTracker:
         if trainer.reload_dataloaders_every_n_epochs:  # The data may then depend on the model or on random numbers.
             return describe_data(loader.dataset, seconds=0)
         has_restored_values = trainer.datamodule is not None and bool(trainer.datamodule.state_dict())
-        table = describe_data(loader.dataset, may_be_restored=has_restored_values)
+        table = describe_data(loader.dataset, may_be_restored=has_restored_values, ignored=self._ignored)
         return table | _loader_rows(loader.batch_sampler, world_size=self._size_adapter.world_size)
 
     def forget_changed_sampler(self) -> None:

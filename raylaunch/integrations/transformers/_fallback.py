@@ -117,7 +117,9 @@ def train_with_checkpoints(
     settings |= check_fallback_model(trainer.model, rows, saved=settings, requested=requested, ignored=ignored)
     refuse_moving_reference(trainer, ignored=ignored)
 
-    table = from_rank_0(describe_data(trainer.train_dataset) | loader_rows(args) if args.process_index == 0 else {})
+    table = from_rank_0(
+        describe_data(trainer.train_dataset, ignored=ignored) | loader_rows(args) if args.process_index == 0 else {}
+    )
     # The program may shard its data itself, so the rows are compared only at the same world size.
     size_key = f"at {args.world_size} ranks"
     is_stopped = False

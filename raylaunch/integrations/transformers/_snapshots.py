@@ -243,7 +243,9 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
                 " restore only the optimizer's rates, and not the scheduler's count of steps. Add both methods",
                 ignored=ignored,
             )
-        self._data_digest = describe_data(self._dataset) | loader_rows(args) if args.process_index == 0 else {}
+        self._data_digest = (
+            describe_data(self._dataset, ignored=ignored) | loader_rows(args) if args.process_index == 0 else {}
+        )
         if start.progress is not None:
             path = self._state_options["path"] or args.output_dir
             if start.progress.is_stopped_early or start.progress.step >= state.max_steps:

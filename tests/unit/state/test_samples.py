@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
+import importlib
 import multiprocessing
 import os
+import platform
 import random
+import re
 import socket
+import sqlite3
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -19,7 +26,7 @@ from torch.utils.data import Dataset, Subset
 
 import raylaunch
 from raylaunch import StateError
-from raylaunch.state._checks.experiment import data, sandbox
+from raylaunch.state._checks.experiment import data, samples, sandbox, system_calls
 
 ROWS = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
 
@@ -40,10 +47,10 @@ class Row:
     label: int
 
 
-def job(path, dataset, *, pauses=False, entries=None):
+def job(path, dataset, *, pauses=False, entries=None, **options):
     """Return the samples that a job has trained on. `dataset` may be a function of the State."""
     samples = []
-    with contextlib.suppress(raylaunch.PlannedExit), raylaunch.State(entries or {}, path=path) as state:
+    with contextlib.suppress(raylaunch.PlannedExit), raylaunch.State(entries or {}, path=path, **options) as state:
         dataset = dataset(state) if callable(dataset) else dataset
         loader = state.loader(dataset, 8, shuffle=False, collate_fn=list)
         for _ in state.epochs(1):
@@ -173,9 +180,9 @@ def test_the_extra_samples_leave_no_trace(tmp_path):
             log.write("x")
 
     with sender, receiver, (tmp_path / "bytes").open("rb", buffering=0) as file:
-        assert job(None, Computed(lambda _: file.read(1)[0])) == [*range(32)]
+        assert job(tmp_path / "read", Computed(lambda _: file.read(1)[0])) == [*range(32)]
         for effect in (count, append, lambda: sender.send(b"x")):
-            job(None, Computed(lambda _, effect=effect: effect()))
+            job(tmp_path / f"state of {effect.__name__}", Computed(lambda _, effect=effect: effect()))
         assert (counter.item(), (tmp_path / "log").read_text(), receiver.recv(99)) == (32, "x" * 32, b"x" * 32)
 
 
@@ -186,6 +193,85 @@ def test_samples_that_fail_in_the_fork_are_not_compared(tmp_path, monkeypatch, c
     job(tmp_path, Computed(lambda index: index), pauses=True)
     assert len(job(tmp_path, Computed(lambda index: -index if os.getpid() == rank else fault()))) == 24
     assert "Error" not in capfd.readouterr().err
+
+
+def test_a_data_set_that_only_reads_is_compared(tmp_path, monkeypatch):
+    (tmp_path / "lazily_imported.py").write_text("SIGN = 1")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "lazily_imported", raising=False)
+    np.save(tmp_path / "rows.npy", ROWS)
+
+    def load(index):
+        os.makedirs(tmp_path, exist_ok=True)
+        tmp_path.mkdir(parents=True, exist_ok=True)
+        with ThreadPoolExecutor() as pool:
+            rows = pool.submit(np.load, tmp_path / "rows.npy", mmap_mode="r").result()
+        (index,) = database.execute("select ? from rows", [index]).fetchone()
+        return asyncio.run(asyncio.to_thread(rows.item, index)) * importlib.import_module("lazily_imported").SIGN
+
+    with contextlib.closing(sqlite3.connect(tmp_path / "rows.db")) as database:
+        database.executescript("create table rows (id); insert into rows values (1)")
+        job(tmp_path / "state", Computed(load))
+        with pytest.raises(StateError, match="other data"):
+            job(tmp_path / "state", Computed(lambda index: -load(index)))
+
+
+def test_no_fork_starts_if_nothing_is_compared(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "fork", lambda: pytest.fail("a fork has started"))
+    assert len(job(None, Computed(int))) == 32
+    assert len(job(tmp_path / "ignored", Computed(int), ignore_warnings=["data"])) == 32
+    monkeypatch.setattr(platform, "machine", lambda: "ppc64le")
+    assert len(job(tmp_path / "other processor", Computed(int))) == 32
+
+
+def test_a_stage_without_forks_still_puts_the_samples_of_the_next_stage_in_doubt(tmp_path):
+    def stages(*, pauses):
+        dataset = Computed(lambda index: ROWS[(index + dataset.shift) % 32], shift=0)
+        dataset.shift += len(job(tmp_path / "first", dataset, ignore_warnings=["data"])) // 2
+        return job(tmp_path / "second", dataset, pauses=pauses)
+
+    assert [len(stages(pauses=True)), len(stages(pauses=False))] == [8, 24]
+
+
+def test_a_fork_loads_nothing_if_the_kernel_refuses_its_filter(tmp_path, monkeypatch):
+    def append(index):
+        with (tmp_path / "log").open("a") as log:
+            return log.write("x")
+
+    monkeypatch.setattr(sandbox, "build_filter", lambda **_: b"")
+    job(tmp_path / "state", Computed(append))
+    assert (tmp_path / "log").read_text() == "x" * 32
+
+
+@pytest.mark.parametrize(("column", "header"), [(1, "x86_64-linux-gnu/asm/unistd_64.h"), (2, "asm-generic/unistd.h")])
+def test_the_numbers_of_the_system_calls_are_those_of_the_kernel(column, header):
+    if not (path := Path("/usr/include", header)).exists():
+        pytest.skip("the kernel's headers aren't installed")
+    numbers = dict(re.findall(r"#define __NR(?:3264)?_(\w+)\s+(\d+)", path.read_text()))
+    numbers.setdefault("newfstatat", numbers.get("fstatat"))
+    calls = re.findall(r"(\w+):(\d+):(\d*)", Path(system_calls.__file__).read_text())
+    assert len(calls) > 100
+    assert [call for call in calls if call[column] != numbers.get(call[0], "")] == []
+
+
+@pytest.mark.filterwarnings("ignore:Sparse")
+@pytest.mark.parametrize("shape", [(3, 4), (17, 241), (4097, 2), (90, 300), (0, 4)])
+def test_a_sparse_sample_has_the_fingerprint_of_the_dense_one(shape):
+    weights = np.random.default_rng(0).normal(size=(4, 4096))
+    numbers = torch.randn(shape).relu()
+    for dense in (numbers, numbers.bfloat16(), numbers.long(), numbers.bool()):
+        for sparse in (dense.to_sparse(), dense.to_sparse(1), dense.to_sparse_csr()):
+            assert samples._fingerprint(sparse, weights) == samples._fingerprint(dense, weights)
+
+
+@pytest.mark.filterwarnings("ignore:Sparse")
+def test_a_sparse_sample_of_terabytes_is_compared(tmp_path):
+    def graph(index):
+        return torch.sparse_coo_tensor([[0], [0]], [float(index)], (10**6, 10**6))
+
+    job(tmp_path, Computed(graph))
+    with pytest.raises(StateError, match="other data"):
+        job(tmp_path, Computed(lambda index: graph(-index)))
 
 
 def test_samples_are_compared_while_a_file_of_an_ended_process_is_open(tmp_path):

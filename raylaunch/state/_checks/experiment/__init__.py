@@ -11,6 +11,7 @@ Begin with `table.py`:
     data.py             the rows of the data and of the loader's arguments
     digest.py           the row of a data set's length and split
     samples.py          reduces a few samples to numbers, and compares these
-    sandbox.py          runs the data set's code in a fork that can't affect the training
+    sandbox.py          runs the data set's code in a fork that ends before its first effect
+    system_calls.py     tells the kernel which calls of that fork have no effect
     loaders.py          applies the rule to the global batch and the data of `State.loader`
 """

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import weakref
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import numpy as np
@@ -59,21 +59,26 @@ _SAMPLER_ATTRIBUTES: dict[type, tuple[str, ...]] = {
 _used_datasets: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
 
-def describe_data(dataset: Any, *, seconds: float | None = None, may_be_restored: bool = False) -> Table:
-    """Return the rows of a data set, with the samples that load within `seconds`. Call this once for a training."""
+def describe_data(
+    dataset: Any, *, seconds: float | None = None, may_be_restored: bool = False, ignored: Collection[str] = ()
+) -> Table:
+    """Return the rows of a data set, with the samples that load within `seconds`. Call this once for a training.
+
+    `ignored` is the program's `ignore_warnings`. With "data", or without any seconds, no fork starts.
+    """
     seconds = SAMPLE_SECONDS if seconds is None else seconds
-    deadline = Deadline(seconds)
     try:
         table: Table = {LENGTH: len(dataset), SPLIT: dataset_digest(dataset)}
     except Exception:  # The `__len__` of a stream may raise anything.
         return {}
-    if seconds <= 0 or isinstance(dataset, IterableDataset):
+    if isinstance(dataset, IterableDataset):
         return table
 
-    table[_SAMPLES], is_seeding = load_fingerprints(dataset, deadline)
     values = (place.value for place in nested_attributes(dataset))
     parts = {id(part): part for part in values if part is dataset or isinstance(part, Dataset)}
-    table[_IS_IN_DOUBT] = is_seeding or may_be_restored or any(key in _used_datasets for key in parts)
+    if seconds > 0 and "data" not in ignored:
+        table[_SAMPLES], is_seeding = load_fingerprints(dataset, Deadline(seconds))
+        table[_IS_IN_DOUBT] = is_seeding or may_be_restored or any(key in _used_datasets for key in parts)
     with contextlib.suppress(TypeError):  # A list can't be referred to weakly.
         _used_datasets.update(parts)
     return table

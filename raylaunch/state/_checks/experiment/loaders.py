@@ -32,11 +32,14 @@ class LoaderComparison:
         entries: list[dict[str, Any]],
         classes: ClassCheck,
         policy: str,
+        has_path: bool,
         peers: PeerGroup,
         messages: Messages,
     ) -> None:
         self._saved_world_size = peers.size if saved is None else saved.world_size
         self._is_finished = saved is not None and saved.position.completed_total is not None
+        #: Whether this run or a later one may compare its data with that of an earlier run.
+        self._spans_runs = has_path or saved is not None
         self._entries = entries
         self._classes = classes
         self._policy = policy
@@ -72,16 +75,19 @@ class LoaderComparison:
         if position.initial_data is not None and not is_new_run():
             return position
         subsets = find_subsets(dataset)
-        own_splits = [*map(dataset_digest, [dataset, *subsets])]
+        splits, *other_splits = self._peers.gather([*map(dataset_digest, [dataset, *subsets])])
+        is_sharded = any(other != splits for other in other_splits)
         # With another hash seed, a set of strings has another order. A second rank's samples are enough to show that.
         may_differ = len(set(self._peers.gather(hash("raylaunch")))) > 1 and self._messages.is_first_start
-        own_table = self._describe(dataset) | arguments if self._peers.rank < (2 if may_differ else 1) else {}
-        (splits, table), *others = self._peers.gather((own_splits, own_table))
-        is_sharded = any(other_splits != splits for other_splits, _ in others)
+        compares_ranks = may_differ and is_divided and not is_sharded
+        needs_samples = compares_ranks or (self._spans_runs and not is_sharded)
+        describes = self._peers.rank < (2 if compares_ranks else 1)
+        own_table = self._describe(dataset, needs_samples=needs_samples) | arguments if describes else {}
+        table, *other_tables = self._peers.gather(own_table)
         if is_sharded and is_new_run():
             self._require_disjoint_subsets(subsets, rank_0_splits=splits[1:], is_divided=is_divided)
-        if may_differ and is_divided and not is_sharded:
-            self._require_same_order(table, of_rank_1=others[0][1])
+        if compares_ranks:
+            self._require_same_order(table, of_rank_1=other_tables[0])
 
         # Rank 0's shard depends on the world size, so it says nothing about the whole data.
         saved_length, saved_split = position.initial_data or (None, None)
@@ -99,7 +105,7 @@ class LoaderComparison:
             harmless_if = "the saved training should be kept despite this change"
             self._messages.refuse_at_once("data", f"{problem}. {FRESH_START_ADVICE}", harmless_if=harmless_if)
 
-    def _describe(self, dataset: Any) -> Table:
+    def _describe(self, dataset: Any, *, needs_samples: bool) -> Table:
         """Return the rows of a data set, except those that a resume changes, because an entry is part of it."""
         restored_ids = {id(place.value) for group in self._entries for place in find_places(group).values()}
         if id(dataset) in restored_ids or id(getattr(dataset, "indices", dataset)) in restored_ids:
@@ -107,7 +113,10 @@ class LoaderComparison:
         has_entry = any(id(place.value) in restored_ids for place in nested_attributes(dataset))
         deadline = Deadline(self._seconds)
         table = data.describe_data(
-            dataset, seconds=0 if has_entry else self._seconds, may_be_restored=self._classes.has_shown_progress
+            dataset,
+            seconds=self._seconds if needs_samples and not has_entry else 0,
+            may_be_restored=self._classes.has_shown_progress,
+            ignored=self._messages.ignored,
         )
         self._seconds = deadline.remaining
         return table

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from raylaunch._deadlines import Deadline
-from raylaunch.state._checks.experiment.sandbox import receive, start_fork
+from raylaunch.state._checks.experiment.sandbox import end_if_caused_by_fork, receive, start_fork
 from raylaunch.state._entries.generators import seed_cpu_generators
 
 #: The fingerprints of one field, by the index of the sample as a string.
@@ -81,14 +81,20 @@ def _load(dataset: Any, indices: list[int]) -> Iterator[tuple[int, tuple[dict[st
     """Yield each index with its sample's fingerprints by field, and with whether the code has seeded a generator."""
     used_names: set[str] = set()
 
-    def record_names(frame: FrameType, _event: str, _argument: object) -> None:
-        used_names.update(frame.f_code.co_names)
+    def observe(frame: FrameType, event: str, argument: Any) -> Any:
+        frame.f_trace_lines = False
+        if event == "call":
+            used_names.update(frame.f_code.co_names)
+        elif event == "exception":
+            end_if_caused_by_fork(argument[1])
+        return observe
 
     # NumPy keeps the numbers of its legacy generator equal in all releases.
     weights = np.random.RandomState(0).standard_normal((_PROJECTION_COUNT, _MAX_NUMBERS))
     for number, index in enumerate(indices):
         seed_cpu_generators(index % 2**32)
-        sys.settrace(record_names if number else None)  # The first sample may import modules, with all their names.
+        # The first sample may import modules, with all their names, and a trace would double the time of that.
+        sys.settrace(observe if number else None)
         sample = dataset[index]
         sys.settrace(None)
 
@@ -107,7 +113,23 @@ def _fingerprint(value: object, weights: np.ndarray[Any, Any]) -> list[float]:
 
 
 def _thinned(numbers: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
-    return numbers[:: len(numbers) // (_MAX_NUMBERS + 1) + 1][:_MAX_NUMBERS]
+    return numbers[:: _stride(len(numbers))][:_MAX_NUMBERS]
+
+
+def _stride(count: int) -> int:
+    return count // (_MAX_NUMBERS + 1) + 1
+
+
+def _thinned_sparse(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the numbers that `_thinned` would take from the dense tensor, which may need gigabytes."""
+    tensor = tensor.to_sparse_coo().coalesce()
+    rows = np.ravel_multi_index(tuple(tensor.indices().numpy()), tensor.shape[: tensor.sparse_dim()])
+    row_size = tensor.shape[tensor.sparse_dim() :].numel()
+    positions = (torch.as_tensor(rows).reshape(-1, 1) * row_size + torch.arange(row_size)).flatten()
+    stride = _stride(tensor.numel())
+    is_taken = positions % stride == 0
+    numbers = torch.zeros(len(range(0, tensor.numel(), stride)), dtype=tensor.dtype)
+    return numbers.index_put([positions[is_taken] // stride], tensor.values().flatten()[is_taken])[:_MAX_NUMBERS]
 
 
 def _numbers(value: object) -> Iterator[np.ndarray[Any, Any]]:
@@ -120,7 +142,8 @@ def _numbers(value: object) -> Iterator[np.ndarray[Any, Any]]:
         value = value.rpartition("/")[2].encode(errors="replace")  # Each job may copy its files to another directory.
 
     if isinstance(value, torch.Tensor):
-        tensor = value.detach().to_dense().real.flatten()
+        is_sparse = "sparse" in str(value.layout)
+        tensor = (_thinned_sparse(value.detach()) if is_sparse else value.detach().to_dense()).real.flatten()
         yield (tensor.float() if tensor.is_floating_point() else tensor).numpy()  # NumPy lacks bfloat16.
     elif isinstance(value, bytes):
         yield np.frombuffer(value, np.uint8)
