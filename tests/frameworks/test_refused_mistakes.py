@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import importlib
+import os
 import types
+from unittest import mock
 
 import pytest
 import torch
@@ -231,14 +233,22 @@ def test_an_uninitialized_cache_is_accepted_but_other_samples_are_refused(tmp_pa
             control.should_training_stop |= state.global_step == model.stopping_step
 
     def new_run(
-        *, failing_step=None, stopping_step=None, seed=42, policy="error", max_steps=4, drop_last=False, **contents
+        *,
+        failing_step=None,
+        stopping_step=None,
+        seed=42,
+        policy="error",
+        max_steps=4,
+        drop_last=False,
+        ignored=(),
+        **contents,
     ):
         _calls.outcomes_by_path.clear()
         model = Model()
         model.failing_step = failing_step
         model.stopping_step = stopping_step
         data = Cached(**contents)
-        options = {"save_interval_seconds": 1e-6, "hyperparameter_policy": policy}
+        options = {"save_interval_seconds": 1e-6, "hyperparameter_policy": policy, "ignore_warnings": ignored}
         if framework == "lightning":
             callbacks = [Snapshots(tmp_path, **options)]
             trainer = lightning.Trainer(max_epochs=1, logger=False, enable_checkpointing=False, callbacks=callbacks)
@@ -265,6 +275,8 @@ def test_an_uninitialized_cache_is_accepted_but_other_samples_are_refused(tmp_pa
     with pytest.raises(StateError, match=r'other data.*field x.*ignore_warnings=\["data"\]'):
         new_run(value=2.0, garbage=-1.0, policy="saved")
     assert new_run(value=1.0, garbage=-2.0, seed=1) == 4
+    with mock.patch.object(os, "fork", side_effect=AssertionError("a fork has started")):
+        assert new_run(value=2.0, garbage=-2.0, seed=1, ignored=["data"]) == 4
     if framework != "lightning":  # Another seed may continue a training, but doesn't get a finished training's weights.
         with pytest.raises(StateError, match=r'seed.*hyperparameter_policy="saved"'):
             new_run(value=1.0, garbage=-2.0, seed=2)
