@@ -51,6 +51,7 @@ if os.environ["RAYLAUNCH_GENERATION"] == "1":
         pytest.param("begin_loop(); step(); file.write_text('2')", 1, id="write in a step that is repeated"),
         pytest.param("os.write(os.open(file, os.O_WRONLY), b'2')", 2, id="descriptor"),
         pytest.param("os.replace(f'{write_new_folder()}/config.json', file)", 2, id="rename"),
+        pytest.param("os.replace(src=f'{write_new_folder()}/config.json', dst=file)", 2, id="rename by keywords"),
         pytest.param("file.unlink(); file.write_text('2')", 2, id="delete and write"),
         pytest.param("shutil.rmtree(file.parent); os.rename(write_new_folder(), file.parent)", 2, id="new folder"),
     ],
@@ -63,6 +64,50 @@ def test_a_restart_ignores_an_edit_but_reads_what_the_program_writes_or_polls(pr
 
     assert program.fork(0, 1)[0].strip() == "1 1 True True"
     assert program.fork(0, 2)[0].strip() == f"{expected} {expected} True True"
+
+
+DATA_PROGRAM = """
+import os, pathlib, pickle, sys, tracemalloc
+import raylaunch
+
+samples = pathlib.Path(__file__).with_name("samples")
+samples.with_name("config.json").read_text()
+
+def count_lookups():
+    lookups = []
+    def watch(frame, event, function):
+        if event == "c_call" and function.__name__ in ("stat", "lstat", "readlink"):
+            lookups.append(function)
+    sys.setprofile(watch)
+    with open(samples / "0.json") as file:
+        file.read()
+    sys.setprofile(None)
+    return len(lookups)
+
+if os.fork() == 0:  # A loader's worker never sees a step.
+    print(count_lookups(), flush=True)
+    os._exit(0)
+os.wait()
+raylaunch.get_context().progress(0)
+raylaunch.get_context().progress(1)
+print(count_lookups())
+
+# Any audit hook would slow down `id`, and with it `deepcopy`. Python allocates the arguments only for a hook.
+tracemalloc.start()
+id(samples)
+print(tracemalloc.get_traced_memory()[1] // 64)
+print(os.unlink in os.supports_dir_fd, pickle.loads(pickle.dumps(os.remove)) is os.remove)
+"""
+
+
+def test_a_data_sets_files_cost_no_lookup_after_the_set_up(project):
+    program = project({"train": DATA_PROGRAM})
+    (program.folder / "samples").mkdir()
+    (program.folder / "samples/0.json").write_text("0")
+    (program.folder / "config.json").write_text("1")
+    begin_run(program)
+
+    assert program.fork(0, 1)[0].split() == ["0", "0", "0", "True", "True"]
 
 
 @pytest.mark.nightly

@@ -87,6 +87,14 @@ class SourceStore:
         absolute_path = path if os.path.isabs(path) else f"{working_directory()}/{path}"
         return f"{self.directory}/{kind}{os.path.normpath(absolute_path)}"
 
+    def has_copy(self, path: str) -> bool:
+        """Return whether a file may have a copy. Unlike `as_named`, this doesn't touch the file's own file system."""
+        path = os.path.abspath(path)
+        names = {path, path.replace(*self._script_directories, 1)}
+        return any(
+            os.access(f"{self.directory}/{kind}{name}", os.F_OK) for name in names for kind in ("own", "received")
+        )
+
     def is_deleted(self, path: str, *, kind: str) -> bool:
         """Return whether a file or a directory has a copy of this kind, and has vanished during the run."""
         path = self.as_named(path)
