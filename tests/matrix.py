@@ -10,6 +10,9 @@ Without arguments, all rows run. A row is one of these:
     FOLDER      an existing virtual environment that has raylaunch with the extras `test`, `examples`,
                 `frameworks` and `data`, and the libraries that this file lists
 
+The first row also begins the trainings of `tests/upgraded_training.py`, and each later row resumes a copy of them. So
+name the oldest row first.
+
 The program prints the table of docs/reference/releases.md row by row, and the output of failures to stderr. A new
 environment takes some gigabytes of a temporary folder (TMPDIR), and is removed before the next one is made. If `uv` is
 on PATH, it installs the packages, which is several times faster than pip.
@@ -73,9 +76,14 @@ def main() -> int:
     names = sys.argv[1:] or list(rows)
     check_arguments(names, rows)
 
-    print("| Python | torch | Ray | Transformers | Lightning | other libraries | demo | tests | date |")
-    print("|---|---|---|---|---|---|---|---|---|", flush=True)
-    results = [install_and_test(rows[name]) if name in rows else passes(Path(name).absolute()) for name in names]
+    print("| Python | torch | Ray | Transformers | Lightning | other libraries | demo | resume | tests | date |")
+    print("|---|---|---|---|---|---|---|---|---|---|", flush=True)
+    with tempfile.TemporaryDirectory(prefix="raylaunch-matrix-") as folder:
+        trainings = Path(folder, "trainings")
+        results = [
+            install_and_test(rows[name], trainings) if name in rows else passes(Path(name).absolute(), trainings)
+            for name in names
+        ]
     return int(not all(results))
 
 
@@ -104,7 +112,7 @@ def check_arguments(names: list[str], rows: dict[str, Row]) -> None:
             )
 
 
-def install_and_test(row: Row) -> bool:
+def install_and_test(row: Row, trainings: Path) -> bool:
     """Test a row in a new environment, and print the result. Return whether everything has passed."""
     with tempfile.TemporaryDirectory(prefix="raylaunch-matrix-") as folder:
         python = f"{folder}/bin/python"
@@ -113,23 +121,39 @@ def install_and_test(row: Row) -> bool:
         if installed:
             installed, _ = run(*installer, "-q", *row.requirements, "-e", ".[test,examples,frameworks,data]")
         if not installed:
-            print_row(row.python, *[""] * len(COLUMNS), ", ".join(row.pins), "can't be installed", "")
+            print_row(row.python, *[""] * len(COLUMNS), ", ".join(row.pins), "can't be installed", "", "")
             return False
-        return passes(Path(folder))
+        return passes(Path(folder), trainings)
 
 
-def passes(environment: Path) -> bool:
-    """Run the demo and the tests in an environment, and print the result. Return whether everything has passed."""
+def passes(environment: Path, trainings: Path) -> bool:
+    """Run the demo, the resume and the tests in an environment, and print the result. Return whether all pass."""
     python = str(environment / "bin" / "python")
     _, versions = run(python, "-c", VERSIONS)
     # The first import compiles the libraries, which would otherwise count towards the timeouts of the first run.
     run(python, "-c", "import ray, torch, torch._dynamo, torch.distributed.checkpoint")
     demo_passed, _ = run(python, "examples/demo.py")
+    resume_passed, resume = begin_or_resume(python, trainings)
     tests_passed, output = run(python, "-m", *PYTEST)
     summary = output.strip().rpartition("\n")[2]
     counts = re.findall(r"\d+ (?:passed|failed|errors?)", summary)
-    print_row(versions.strip(), "passed" if demo_passed else "failed", ", ".join(counts) or "failed")
-    return demo_passed and tests_passed
+    print_row(versions.strip(), "passed" if demo_passed else "failed", resume, ", ".join(counts) or "failed")
+    return demo_passed and resume_passed and tests_passed
+
+
+def begin_or_resume(python: str, trainings: Path) -> tuple[bool, str]:
+    """Begin the trainings if no row has, and otherwise resume them. Return whether that has passed, and the cell."""
+    first_copy = trainings.with_name("first")
+    if not first_copy.exists():
+        has_begun, _ = run(python, "-m", "tests.upgraded_training", str(trainings), "0", "2")
+        trainings.mkdir(exist_ok=True)
+        trainings.rename(first_copy)
+        return has_begun, "begun" if has_begun else "failed"
+    # The copy has the first path, because the fallback of Lightning lists its checkpoints by their absolute paths.
+    shutil.copytree(first_copy, trainings)
+    has_resumed, _ = run(python, "-m", "tests.upgraded_training", str(trainings), "2", "4")
+    shutil.rmtree(trainings)
+    return has_resumed, "passed" if has_resumed else "failed"
 
 
 def print_row(*cells: str) -> None:

@@ -22,6 +22,7 @@ from raylaunch.state._framework import (
     SaveInterval,
     Schedule,
     Table,
+    are_new_defaults,
     check_changes,
     describe_error,
     find_changes,
@@ -32,6 +33,7 @@ from raylaunch.state._framework import (
     refuses,
     require_room_for_program,
     unpack,
+    update_rows,
     without_password,
 )
 
@@ -45,7 +47,7 @@ def check_fallback_settings(*, saved: dict[str, Any], program: dict[str, Any], p
     """Raise `StateError` if a fallback would resume another experiment, although no checkpoint was `requested`."""
     changes = find_changes(saved=saved, program=program)
     changes.pop("world_size", None)
-    is_edited = refuses("rates") and not requested
+    is_edited = refuses("rates") and not requested and not are_new_defaults(changes, saved=saved, program=program)
     advice = 'choose another directory, because the fallback can\'t apply hyperparameter_policy="program"'
     warning = check_changes(changes, policy=policy, is_edited=is_edited, advice=advice)
     if warning is not None:
@@ -63,7 +65,7 @@ def check_fallback_model(
             refuse_mistake("settings", f"{problem}. Give each experiment its own directory", ignored=ignored)
         warn_once(f"{problem}. The requested checkpoint continues with the new settings", topic="settings")
     mark_as_used(model)
-    return {_MODEL_KEY: pack(saved_rows | rows)}
+    return {_MODEL_KEY: pack(update_rows(saved_rows, rows))}
 
 
 def refuse_outside_parameters(model: Any, optimizers: Iterable[Any], *, ignored: Collection[str]) -> None:

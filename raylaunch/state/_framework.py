@@ -20,9 +20,23 @@ from raylaunch.state._checks.experiment.data import (
     without_changed_sampler,
     without_changed_split,
 )
-from raylaunch.state._checks.experiment.rates import CODE_SUFFIX, check_changes, find_changes, read_settings
+from raylaunch.state._checks.experiment.libraries import read_defaults
+from raylaunch.state._checks.experiment.rates import (
+    CODE_SUFFIX,
+    are_new_defaults,
+    check_changes,
+    find_changes,
+    read_settings,
+)
 from raylaunch.state._checks.experiment.seeds import Seed, read_seed, with_seed
-from raylaunch.state._checks.experiment.settings import describe_model, find_other_settings, mark_as_used, pack, unpack
+from raylaunch.state._checks.experiment.settings import (
+    describe_model,
+    find_other_settings,
+    mark_as_used,
+    pack,
+    unpack,
+    update_rows,
+)
 from raylaunch.state._checks.experiment.table import Table, refuses
 from raylaunch.state._driven import DrivenState, compute_state_dict
 from raylaunch.state._entries.generators import (
@@ -78,6 +92,7 @@ __all__ = [
     "Table",
     "absolute_path",
     "announce_early_stop",
+    "are_new_defaults",
     "as_scheduler",
     "check_arguments",
     "check_changes",
@@ -104,6 +119,7 @@ __all__ = [
     "mark_as_used",
     "pack",
     "preserve_cpu_generators",
+    "read_defaults",
     "read_seed",
     "read_settings",
     "refuse_other_seed",
@@ -113,6 +129,7 @@ __all__ = [
     "saved_time",
     "set_generator_states",
     "unpack",
+    "update_rows",
     "with_seed",
     "without_changed_sampler",
     "without_changed_split",

@@ -255,6 +255,7 @@ class FitHandler:
                 "model",
                 trainer.lightning_module,
                 world_size=trainer.world_size,
+                owner=trainer,
                 gradient_clip_val=trainer.gradient_clip_val or 0,
                 gradient_clip_algorithm=getattr(trainer.gradient_clip_algorithm, "value", "norm"),
             )

@@ -25,6 +25,7 @@ from raylaunch.state._framework import (
     Table,
     describe_loader,
     describe_model,
+    read_defaults,
     read_settings,
     refuse_other_seed,
 )
@@ -159,11 +160,21 @@ def export_callbacks(trainer: Any) -> dict[str, list[Any]]:
     return states
 
 
+def trainer_settings(owners: Mapping[str, Any], args: Any) -> dict[str, Any]:
+    """Return the result of `read_settings` for objects that Trainer builds from its arguments, or for the arguments."""
+    defaults = read_defaults(type(args))
+    betas = (defaults.get("adam_beta1"), defaults.get("adam_beta2"))
+    return read_settings(owners, defaults=defaults | {"eps": defaults.get("adam_epsilon"), "betas": betas})
+
+
 def schedule_settings(args: Any) -> dict[str, Any]:
     """Return the arguments from which Trainer builds the function of its `LambdaLR`. No state dict contains them."""
-    arguments = {name: getattr(args, name, None) for name in ("lr_scheduler_type", "warmup_steps", "warmup_ratio")}
+    # Transformers 5 takes the fraction in `warmup_steps` that Transformers 4 takes in `warmup_ratio`.
+    warmup = args.warmup_steps or getattr(args, "warmup_ratio", None) or 0
+    arguments = {"warmup_fraction": warmup} if 0 < warmup < 1 else {"warmup_fraction": 0, "warmup_steps": warmup}
+    arguments["lr_scheduler_type"] = args.lr_scheduler_type
     arguments["lr_scheduler_kwargs"] = sorted((args.lr_scheduler_kwargs or {}).items())
-    return read_settings({f"scheduler.{name}{CODE_SUFFIX}": value for name, value in arguments.items()})
+    return trainer_settings({f"scheduler.{name}{CODE_SUFFIX}": value for name, value in arguments.items()}, args)
 
 
 def restore_callbacks(trainer: Any, states: Mapping[str, Any]) -> None:
@@ -217,7 +228,7 @@ def loader_rows(args: Any) -> Table:
 def model_rows(model: Any, args: Any) -> Table:
     """Return the rows of the model's settings, including Trainer's arguments."""
     arguments = {name: getattr(args, name) for name in _SETTING_NAMES if hasattr(args, name)}
-    return describe_model("model", model, world_size=args.world_size, **arguments)
+    return describe_model("model", model, world_size=args.world_size, owner=args, **arguments)
 
 
 def refuse_moving_reference(trainer: Any, *, ignored: Collection[str]) -> None:

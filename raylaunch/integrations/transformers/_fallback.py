@@ -66,6 +66,7 @@ from raylaunch.integrations.transformers._contents import (
     refuse_other_seeds,
     restore_callbacks,
     schedule_settings,
+    trainer_settings,
 )
 from raylaunch.integrations.transformers._data import StepLayout, adapted_accumulation, continued_layout
 from raylaunch.integrations.transformers._loss_scale import keep_loss_scale
@@ -78,7 +79,7 @@ from raylaunch.integrations.transformers._support import (
     replaces_parameters,
     skip_training_if_finished,
 )
-from raylaunch.state._framework import CODE_SUFFIX, SaveInterval, describe_data, is_restart, read_settings
+from raylaunch.state._framework import CODE_SUFFIX, SaveInterval, describe_data, is_restart
 
 
 def train_with_checkpoints(
@@ -278,7 +279,7 @@ def _initial_settings(
     entries |= {name + CODE_SUFFIX: getattr(args, name) for name in ("optim", "optim_args", "optim_target_modules")}
     if trainer.optimizer is not None and not trainer.state.global_step:  # The user has passed a new optimizer.
         entries |= {"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler}
-    settings = read_settings(entries) | schedule_settings(args)
+    settings = trainer_settings(entries, args) | schedule_settings(args)
     saved = checkpoint.settings if checkpoint is not None and checkpoint.has_optimizer else {}
     check_fallback_settings(saved=saved, program=settings, policy=policy, requested=requested)
     return saved or settings

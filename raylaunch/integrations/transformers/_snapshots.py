@@ -37,6 +37,7 @@ from raylaunch.integrations.transformers._contents import (
     refuse_other_seeds,
     restore_callbacks,
     schedule_settings,
+    trainer_settings,
 )
 from raylaunch.integrations.transformers._data import RepeatableBatches, RepeatableSampler, StepLayout
 from raylaunch.state._framework import (
@@ -47,7 +48,6 @@ from raylaunch.state._framework import (
     describe_data,
     get_generator_states,
     is_stateful,
-    read_settings,
     set_generator_states,
     without_changed_split,
 )
@@ -226,7 +226,9 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
     def load_optimizer(self, checkpoint: str) -> None:
         """Record the program's hyperparameters, and then let Trainer overwrite them from its own checkpoint."""
         trainer = self._trainer
-        self._program_settings = read_settings({"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler})
+        self._program_settings = trainer_settings(
+            {"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler}, trainer.args
+        )
         self._load_optimizer(checkpoint)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, *, train_dataloader: Any, **objects: Any) -> None:
@@ -303,7 +305,9 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         """Create the State from the objects that Trainer passes to its callbacks. This loads any saved state."""
         model = objects["model"]
         owners = {"optimizer": objects["optimizer"], "scheduler": objects["lr_scheduler"]}
-        settings = (self._program_settings or read_settings(owners)) | schedule_settings(self._trainer.args)
+        settings = (self._program_settings or trainer_settings(owners, self._trainer.args)) | schedule_settings(
+            self._trainer.args
+        )
         entries = {"model": model, **owners}
         if not is_stateful(entries["scheduler"]):
             del entries["scheduler"]

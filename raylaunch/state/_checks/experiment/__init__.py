@@ -7,6 +7,7 @@ Begin with `table.py`:
     hyperparameters.py  applies either the saved rates or the program's
     lambdas.py          finds a `LambdaLR` whose function contradicts its saved rate
     settings.py         the rows of the model's settings
+    libraries.py        the libraries' releases and defaults, which an upgrade may change
     seeds.py            the row of the seed
     data.py             the rows of the data and of the loader's arguments
     digest.py           the row of a data set's length and split

@@ -3,6 +3,9 @@
 Loading overwrites these values, so a second experiment in the same directory would silently continue the first
 experiment. State (see `hyperparameters.py`) and the integrations' fallbacks therefore save the initial settings with
 each checkpoint. Settings have only the types of JSON, because `Trainer` writes them to a JSON file.
+
+A setting for which a library has a default comes with a second item, which says whether it has that default. If it does
+in both programs, only an upgrade can have changed it.
 """
 
 from __future__ import annotations
@@ -10,12 +13,13 @@ from __future__ import annotations
 import collections
 import enum
 import numbers
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
 
 from raylaunch._internal.failures.errors import StateError
+from raylaunch.state._checks.experiment.libraries import read_defaults
 from raylaunch.state._checks.experiment.table import describe_difference
 from raylaunch.state._entries import objects, tree
 from raylaunch.state._entries.restore import is_comparable, is_same
@@ -23,13 +27,28 @@ from raylaunch.state._run.messages import FRESH_START_ADVICE, summarize
 
 #: The end of the key of a setting that selects code, such as a class. Loading can't undo a change of such a setting.
 CODE_SUFFIX = " (code)"
+#: The end of the key of the item that says whether a setting has its library's default.
+DEFAULT_SUFFIX = " (is default)"
+#: Programs often choose the learning rate that happens to be the default, so a change of it always counts as an edit.
+_LEARNING_RATES = ("lr", "learning_rate")
 #: The items in which torch 2.13 keeps a group's parameters, its choice of a kernel, and a scheduler's progress.
 _OTHER_ITEMS = ("params", "param_names", "foreach", "fused", "capturable", "last_epoch", "_last_lr", "_step_count")
 
 
-def read_settings(owners: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings of optimizers, schedulers and plain arguments, by dotted key."""
-    return dict(setting for key, owner in owners.items() for setting in _read(key, owner, parent_ids=()))
+def read_settings(owners: Mapping[str, Any], *, defaults: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """Return the settings of optimizers, schedulers and plain arguments, by dotted key.
+
+    `defaults` has a trainer's defaults by the settings' names. They take the place of the constructors' defaults.
+    """
+    settings: dict[str, Any] = {}
+    for owner_key, owner in owners.items():
+        owner_defaults = {**read_defaults(type(objects.without_accelerate(owner))), **(defaults or {})}
+        for key, value in _read(owner_key, owner, parent_ids=()):
+            settings[key] = value
+            name = key.removesuffix(CODE_SUFFIX).rpartition(".")[2]
+            if name in owner_defaults and name not in _LEARNING_RATES:
+                settings[key + DEFAULT_SUFFIX] = is_same(value, _to_json(owner_defaults[name]))
+    return settings
 
 
 def _read(key: str, value: Any, *, parent_ids: tuple[int, ...]) -> Iterator[tuple[str, Any]]:
@@ -77,9 +96,18 @@ def find_changes(*, saved: Mapping[str, Any], program: Mapping[str, Any]) -> dic
     for key, value in program.items():
         group_key, _, name = key.rpartition(".")
         is_scheduled = name == "lr" and f"{group_key}.initial_lr" in program
-        if key in saved and not is_scheduled and not is_same(value, _to_json(saved[key])):
+        is_compared = key in saved and not is_scheduled and not key.endswith(DEFAULT_SUFFIX)
+        if is_compared and not is_same(value, _to_json(saved[key])):
             changes[key] = describe_difference(key.removesuffix(CODE_SUFFIX), saved=saved[key], program=value)
     return changes
+
+
+def are_new_defaults(keys: Iterable[str], *, saved: Mapping[str, Any], program: Mapping[str, Any]) -> bool:
+    """Return whether an upgrade explains all changed settings.
+
+    Checkpoints of 3f134052 and earlier don't say which settings had their defaults, so any of them may have.
+    """
+    return all(program.get(key + DEFAULT_SUFFIX) and saved.get(key + DEFAULT_SUFFIX, True) for key in keys)
 
 
 def check_changes(

@@ -7,6 +7,9 @@ its next job:
 - Of another class's `extra_repr`, only the numbers are compared, and only at the same world size. The rest may be a
   path, an address or a device. An `extra_repr` that looks at a tensor may show a trained value or a shard's shape.
 - A module of an earlier training of this process has no rows. That loop may have changed it, and the next job skips it.
+
+The texts are compared only under the releases that have saved them. After an upgrade, or if the releases are unknown,
+the comparison has only the numbers that both tables name, and that aren't a library's default.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ import contextlib
 import json
 import re
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any, NoReturn
 
 from torch import nn
@@ -24,6 +27,7 @@ from torch.nn.modules.lazy import LazyModuleMixin
 from torch.overrides import TorchFunctionMode
 
 from raylaunch._internal.failures.errors import StateError
+from raylaunch.state._checks.experiment.libraries import read_defaults, read_releases
 from raylaunch.state._checks.experiment.table import Table, find_differences
 from raylaunch.state._entries.objects import make_name_unwrapper
 from raylaunch.state._run.messages import FRESH_START_ADVICE, Messages, summarize
@@ -40,6 +44,11 @@ _SEPARATOR = re.compile(r",\s*(?![^(]*\))")
 #: Tensor parallelism divides the numbers of features, which the saved tensors show anyway.
 _IRRELEVANT_FIELD = re.compile(r"$|(inplace|in_features|out_features|\w*(seed|rank|device))=")
 _NUMERIC_FIELD = re.compile(r"(\w+=)?\(?-?\d[-+\d.e, ]*\)?")
+_NAMED_NUMBER = re.compile(r"(\w+)=(-?\d+\.?\d*(?:e[-+]?\d+)?)")
+#: The row with the result of `read_releases`. Checkpoints of 3f134052 and earlier lack it.
+_RELEASES = "the releases"
+#: The beginning of the name of a row that lists the libraries' defaults for an entry, as fields.
+_DEFAULTS = "the defaults for "
 
 
 class _WithoutTensors(TorchFunctionMode):
@@ -50,11 +59,12 @@ class _WithoutTensors(TorchFunctionMode):
 
 
 def describe_model(
-    key: str, model: nn.Module, *, world_size: int, is_local: bool = False, **arguments: object
+    key: str, model: nn.Module, *, world_size: int, is_local: bool = False, owner: object = None, **arguments: object
 ) -> Table:
     """Return the rows of the entry `key`, and of the `arguments` of its trainer. Each value is a list of fields.
 
-    `is_local` says that the model is this rank's own part, so that no row is compared at another world size.
+    `is_local` says that the model is this rank's own part, so that no row is compared at another world size. `owner`
+    is the object whose constructor has taken the `arguments`.
     """
     at_size = f" at a world size of {world_size}"
     table = {} if _USED_FLAG in vars(model) else {name: [_show(value)] for name, value in arguments.items()}
@@ -76,6 +86,11 @@ def describe_model(
             table[f"the {cls.__name__} {name}{at_size}"] = numbers
         if isinstance(adapters := vars(module).get("peft_config"), dict):
             configurations.setdefault(id(adapters), (name, adapters))  # PEFT shares this dict with the base model.
+    owners = [owner, *model.modules(), *(each for _, adapters in configurations.values() for each in adapters.values())]
+    defaults = [default for cls in set(map(type, owners)) for default in read_defaults(cls).items()]
+    table[_DEFAULTS + key] = sorted(
+        {f"{name}={_show(value)}" for name, value in defaults if type(value) in (bool, int, float)}
+    )
     return dict(_describe_adapters(configurations.values())) | table
 
 
@@ -107,6 +122,16 @@ def mark_as_used(model: nn.Module) -> None:
         vars(module)[_USED_FLAG] = True
 
 
+def update_rows(saved: Table, program: Table) -> Table:
+    """Return the rows to save. A saved row that the program lacks stays, unless other releases have written it."""
+    is_current = _RELEASES in saved and not _upgraded_libraries(saved)
+    return (saved if is_current else {}) | program | {_RELEASES: read_releases()}
+
+
+def _upgraded_libraries(saved: Table) -> set[str]:
+    return {name for name, release in read_releases().items() if saved.get(_RELEASES, {}).get(name, release) != release}
+
+
 def pack(table: Table) -> str:
     """Return the form in which rows are saved. Each snapshot then copies one short text, even for a large model."""
     return base64.b64encode(zlib.compress(json.dumps(table).encode())).decode()
@@ -118,12 +143,47 @@ def unpack(text: str) -> Table:
 
 def find_other_settings(program: Table, *, saved: Table) -> str | None:
     """Describe the rows that differ, with both of their values."""
-    names = [name for name in program if saved.get(name, program[name]) != program[name]]
+    defaults = {field for name, row in program.items() if name.startswith(_DEFAULTS) for field in row}
+    names = [name for name, row in program.items() if saved.get(name, row) != row and not name.startswith(_DEFAULTS)]
+    names = [
+        name
+        for name in names
+        if _without_new_defaults(program[name], saved=saved[name], defaults=defaults) != saved[name]
+    ]
+    if (upgraded := _upgraded_libraries(saved)) or _RELEASES not in saved:
+        # Unlike torch, the other libraries build whole models, and choose their modules' numbers.
+        has_modules = upgraded <= {"torch"}
+        names = [
+            name
+            for name in names
+            if _has_other_number(name, program[name], saved=saved[name], defaults=defaults, has_modules=has_modules)
+        ]
     differences = find_differences(
         saved={name: _shorten(saved[name], other=program[name]) for name in names},
         program={name: _shorten(program[name], other=saved[name]) for name in names},
     )
     return f"the saved training run had other settings: {summarize(differences)}" if differences else None
+
+
+def _without_new_defaults(row: list[str], *, saved: list[str], defaults: set[str]) -> list[str]:
+    """Omit the defaults that only the program prints. A build from source may do so without another version."""
+    saved_names = {field.partition("=")[0] for field in saved}
+    return [field for field in row if field not in defaults or field.partition("=")[0] in saved_names]
+
+
+def _has_other_number(name: str, row: list[str], *, saved: list[str], defaults: set[str], has_modules: bool) -> bool:
+    """Return whether the program has chosen another value for a number that both rows name."""
+
+    def read_numbers(fields: list[str], *, omitted: Collection[str] = ()) -> dict[str, float]:
+        # The row of an argument or an adapter has only the value, and the row's name begins with the value's name.
+        texts = [f"{name.partition(' of ')[0]}={fields[0]}", *(fields if has_modules else ())]
+        return {
+            match[1]: float(match[2])
+            for match in map(_NAMED_NUMBER.fullmatch, texts)
+            if match and match[0] not in omitted
+        }
+
+    return bool(find_differences(saved=read_numbers(saved), program=read_numbers(row, omitted=defaults)))
 
 
 def refuse(problem: str, messages: Messages, *, is_driven: bool) -> None:
