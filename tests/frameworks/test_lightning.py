@@ -312,6 +312,20 @@ def test_the_newer_of_state_and_ckpt_path_continues_at_the_next_sample(trainings
 
 @pytest.mark.usefixtures("saves_every_step")
 @pytest.mark.parametrize("name", ["Model", "Streaming"], ids=["state", "fallback"])
+def test_the_path_of_the_newest_checkpoint_keeps_the_later_progress(trainings, tmp_path, name):
+    from lightning.pytorch.callbacks import ModelCheckpoint
+
+    def arguments():
+        checkpoints = ModelCheckpoint(tmp_path, filename="{step}", every_n_train_steps=3, save_top_k=-1)
+        return {"callbacks": [checkpoints], "max_epochs": 9, "max_steps": 9}
+
+    crash(trainings, name, tmp_path, 8, options={"save_interval_seconds": 0}, **arguments())
+    (tmp_path / "newest").symlink_to("step=6.ckpt")
+    assert resumed_steps(trainings, name, tmp_path, ckpt_path=tmp_path / "newest", **arguments()) == [8]
+
+
+@pytest.mark.usefixtures("saves_every_step")
+@pytest.mark.parametrize("name", ["Model", "Streaming"], ids=["state", "fallback"])
 def test_a_new_run_goes_back_to_ckpt_path_and_then_keeps_its_progress(trainings, tmp_path, name):
     from lightning.pytorch.callbacks import ModelCheckpoint
 

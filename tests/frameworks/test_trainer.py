@@ -164,11 +164,21 @@ def test_the_latest_checkpoint_wins_once_even_if_each_run_copies_it(cluster, kin
     checkpoint = cluster.folder / "line/out/checkpoint-2"
     assert run(cluster, "a", "line", notice_at=2, **arguments) == {"left_at": 3}
     begin_another_run(cluster)
-    assert run(cluster, "a", "line", resume=str(checkpoint), notice_at=2, **arguments) == {"left_at": 3}
+    first_copy = shutil.copytree(checkpoint, cluster.folder / "first copy")
+    assert run(cluster, "a", "line", resume=str(first_copy), notice_at=2, **arguments) == {"left_at": 3}
     assert any("will now be deleted" in message for message in cluster.messages)
     begin_another_run(cluster)
     copy = shutil.copytree(checkpoint, cluster.folder / "staged")
     assert run(cluster, "a", "line", resume=str(copy), **arguments)["steps"] == [3]
+
+
+@pytest.mark.parametrize("kind", ["", "own_loading"], ids=["state", "fallback"])
+def test_the_path_of_the_last_checkpoint_keeps_the_progress_of_two_ranks(cluster, kind):
+    arguments = {"kind": kind, "max_steps": 4, **BY_STEPS}
+    left_at = run(cluster, "ab", "line", notice_at=1, **arguments)["left_at"]
+    begin_another_run(cluster)
+    result = run(cluster, "ab", "line", resume=str(cluster.folder / "line/out/checkpoint-2"), **arguments)
+    assert result["steps"] == list(range(left_at, 4))
 
 
 @pytest.mark.parametrize("kind", ["", "own_loading"], ids=["state", "fallback"])

@@ -138,7 +138,10 @@ class CheckpointFallback:
         elif newest is None or user_path:
             user_step = load(user_path)
 
-        is_latest = is_recorded and (user_url == urls[-1] or is_last_checkpoint(self._trainer, user_path))
+        # A program that looks for its newest checkpoint doesn't find those of the fallback.
+        steps = {each["url"]: each["step"] for each in self._checkpoints if not self._is_managed(each)}
+        is_newest = user_url in steps and user_step == max(steps.values())
+        is_latest = is_recorded and (is_newest or user_url == urls[-1] or is_last_checkpoint(self._trainer, user_path))
         request = identify_request(user_path, step=user_step)
         is_new = is_new_choice(request, saved_request=self._request, run_id=self._saved_run_id)
         self._request = request

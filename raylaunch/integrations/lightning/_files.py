@@ -85,7 +85,7 @@ def write_json(url: str, value: Any) -> None:
 class CheckpointNames:
     """Records the step at which each Lightning checkpoint is written. All ranks must call each method together.
 
-    Storage errors of any type are ignored. If the record is lost, the only effect is a suffix in a file name.
+    Storage errors of any type are ignored. Without the record, a name may get a suffix, and no file is the newest.
     """
 
     def __init__(self, trainer: Any, path: str) -> None:
@@ -108,6 +108,17 @@ class CheckpointNames:
         if self._trainer.is_global_zero:
             with self._warning_on_failure():
                 write_json(self._record_url, self._steps_by_url)
+
+    def is_newest(self, user_path: Any) -> bool:
+        """Return whether the saved training has written a file, and has no checkpoint of a later step."""
+        is_newest = False
+        if self._trainer.is_global_zero and user_path:
+            with self._warning_on_failure():
+                steps = read_json(self._record_url) or {}
+                step = steps.get(absolute_url(user_path))
+                # A file is recorded before it is written, so it may be missing after a failure.
+                is_newest = step is not None and not any(exists(url) for url in steps if steps[url] > step)
+        return bool(self._trainer.strategy.broadcast(is_newest))
 
     def allow_overwriting_stale_files(self, undo: contextlib.ExitStack, *, resumed_step: int) -> None:
         """Let `ModelCheckpoint` overwrite the files that were written after `resumed_step`.

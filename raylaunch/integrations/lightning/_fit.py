@@ -262,7 +262,8 @@ class FitHandler:
 
     def _goes_back(self, progress: FitProgress) -> bool:
         """Return whether the user has chosen the loaded checkpoint instead of the training that State has saved."""
-        is_latest = is_last_checkpoint(self._trainer, self._user_ckpt_path)
+        path = self._user_ckpt_path
+        is_latest = self._checkpoint_names.is_newest(path) or is_last_checkpoint(self._trainer, path)
         is_new = is_new_choice(self._request, saved_request=progress.request, run_id=progress.run_id)
         return is_new and not is_latest
 

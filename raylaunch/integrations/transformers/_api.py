@@ -59,11 +59,12 @@ def train(
     Args:
         trainer: A `transformers.Trainer`, or an instance of a subclass.
         resume_from_checkpoint: The path of a Trainer checkpoint, or True for the latest complete checkpoint in
-            `output_dir`, if any. False starts from scratch, and raises an error if an earlier run has saved its state
-            in the same place. Passing a path in a new run goes back to that checkpoint, and **deletes the checkpoints
-            that raylaunch has written**, even for later steps, which a restart would otherwise load. Trainer's own
-            checkpoints are kept. However, if the earlier run was started from the same checkpoint, as when a job is
-            submitted again, its progress is kept, and training continues from the latest saved step.
+            `output_dir`, if any. That checkpoint's path, as from `get_last_checkpoint`, means the same as True. False
+            starts from scratch, and raises an error if an earlier run has saved its state in the same place. Passing
+            any other path in a new run goes back to that checkpoint, and **deletes the checkpoints that raylaunch has
+            written**, even for later steps, which a restart would otherwise load. Trainer's own checkpoints are kept.
+            However, if the earlier run was started from the same checkpoint, as when a job is submitted again, its
+            progress is kept, and training continues from the latest saved step.
         path: The directory or URL for State's checkpoints. "auto" means `_raylaunch` in `output_dir`, which all nodes
             must then share. If None, the state is kept only in memory. If a process trains several times, each call
             gets its own directory.

@@ -242,14 +242,25 @@ def find_checkpoint(requested: Any, output_dir: str, *, branch: str | None = Non
     return from_rank_0(checkpoint)
 
 
-def identify_request(requested: Any, checkpoint: TrainerCheckpoint | None) -> str | None:
-    """Return a text that identifies the checkpoint that the user has named, or None if there is no such checkpoint.
+def identify_request(requested: Any, output_dir: str) -> tuple[Any, str | None]:
+    """Interpret the user's `resume_from_checkpoint`. All ranks must call this function.
 
-    The text doesn't depend on the path, because a program may copy its checkpoint to a new directory at each start.
+    Returns:
+        The argument, or True if it is the path of the last checkpoint in `output_dir`, as from `get_last_checkpoint`.
+        And a text that identifies the named checkpoint, or None if there is no such checkpoint. The last checkpoint has
+        a text too, because a requeued job may name it again when it is no longer the last. The text doesn't depend on
+        the path, because a program may copy its checkpoint to a new directory at each start.
     """
-    if checkpoint is None or requested is True or Path(requested) != Path(checkpoint.path):
-        return None
-    return f"step {checkpoint.step} with the digest {checkpoint.digest}"
+    if not requested or requested is True:
+        return requested, None
+    request = None
+    is_last = False
+    if get_context().rank == 0 and (checkpoint := read_checkpoint(Path(requested))) is not None:
+        request = f"step {checkpoint.step} with the digest {checkpoint.digest}"
+        last = next(_complete_checkpoints(output_dir), None)
+        is_last = last is not None and os.path.samefile(last.path, requested)
+    is_last, request = from_rank_0((is_last, request))
+    return is_last or requested, request
 
 
 def reject_missing_checkpoint(requested: Any, output_dir: str) -> None:

@@ -99,12 +99,14 @@ def train_with_checkpoints(
     if suffix:
         with contextlib.suppress(OSError):  # The first checkpoint reports the problem.
             os.makedirs(directory, exist_ok=True)  # After a restart, `has_later_calls` finds this directory.
+    requested, request = identify_request(requested, args.output_dir)
+    has_choice = request is not None and requested is not True
     requested_checkpoint = find_checkpoint(requested, args.output_dir)
-    branch, is_abandoning = _choose_branch(trainer, requested, checkpoint=requested_checkpoint, directory=directory)
+    branch, is_abandoning = _choose_branch(trainer, requested, request=request, directory=directory)
     newest_checkpoint = find_checkpoint(requested=owns_output_dir, output_dir=args.output_dir, branch=branch.name)
     own_checkpoint = find_checkpoint(requested=not is_abandoning, output_dir=directory)
     checkpoint = _choose_checkpoint(args, requested, requested_checkpoint, others=[newest_checkpoint, own_checkpoint])
-    if branch.request is not None and checkpoint is not None and checkpoint != requested_checkpoint:
+    if has_choice and checkpoint is not None and checkpoint != requested_checkpoint:
         warn_if_request_is_superseded(requested, step=checkpoint.step, path=directory)
     policy = state_options["hyperparameter_policy"]
     ignored = state_options["ignore_warnings"]
@@ -143,7 +145,7 @@ def train_with_checkpoints(
     is_from_raylaunch = checkpoint is not None and checkpoint.layout is not None
     begin_fallback(directory, has_resumed=is_from_raylaunch)
     # From a checkpoint that the user has named, Trainer may exceed its limit, as without raylaunch.
-    is_named = branch.request is not None and checkpoint == requested_checkpoint
+    is_named = has_choice and checkpoint == requested_checkpoint
     saved_steps = 0 if checkpoint is None or is_named else min(checkpoint.step, checkpoint.max_steps)
     seeds = list(dict.fromkeys([*saved_seeds, (args.seed, args.data_seed)]))
 
@@ -207,13 +209,10 @@ def train_with_checkpoints(
         return trainer.train(resume_from_checkpoint=checkpoint_path, **options)
 
 
-def _choose_branch(
-    trainer: Any, requested: Any, *, checkpoint: TrainerCheckpoint | None, directory: str
-) -> tuple[Branch, bool]:
-    """Return the branch of this call, and whether the user abandons any saved training run for `checkpoint`."""
+def _choose_branch(trainer: Any, requested: Any, *, request: str | None, directory: str) -> tuple[Branch, bool]:
+    """Return the branch of this call, and whether the user abandons any saved training run for the `requested` one."""
     saved = Branch.read(directory)
-    request = identify_request(requested, checkpoint)
-    is_abandoning = is_new_choice(request, saved_request=saved.request, run_id=saved.run_id)
+    is_abandoning = requested is not True and is_new_choice(request, saved_request=saved.request, run_id=saved.run_id)
     if is_abandoning and saved.run_id is not None:
         announce_abandoned_copy(requested, path=directory, consequence="will now be deleted, even those of later steps")
     inherit_directories(saved.cleanup_directories)

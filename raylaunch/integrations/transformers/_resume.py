@@ -75,7 +75,8 @@ def train_with_state(
     """
     _support.check_trainer(trainer)
     args = trainer.args
-    start = _find_starting_point(args, requested, state_options["path"], suffix=suffix)
+    requested, request = identify_request(requested, args.output_dir)
+    start = _find_starting_point(args, requested, state_options["path"], request=request, suffix=suffix)
     current_layout = StepLayout.from_arguments(args)
     policy = state_options["hyperparameter_policy"]
     initial_layout = continued_layout(start.layout, current_layout, requested=requested, policy=policy)
@@ -115,7 +116,7 @@ def train_with_state(
             stack.enter_context(override_attributes(trainer, _load_optimizer_and_scheduler=callback.load_optimizer))
             is_stopped = start.checkpoint.is_stopped_early and requested is True and not suffix
             # From a checkpoint that the user has named, Trainer may make one more step, as it does without raylaunch.
-            if start.request is None or is_restart():
+            if requested is True or request is None or is_restart():
                 stack.enter_context(
                     skip_training_if_finished(
                         trainer,
@@ -142,10 +143,9 @@ def train_with_state(
     return output
 
 
-def _find_starting_point(args: Any, requested: Any, path: Any, *, suffix: str) -> StartingPoint:
+def _find_starting_point(args: Any, requested: Any, path: Any, *, request: str | None, suffix: str) -> StartingPoint:
     """Choose between the saved State, the requested Trainer checkpoint, and starting from scratch."""
     checkpoint = find_checkpoint(requested, args.output_dir)
-    request = identify_request(requested, checkpoint)
     saved_state = DrivenState.peek(path)
     if saved_state is None:
         if has_fallback_progress(args.output_dir, suffix=suffix):
@@ -162,7 +162,8 @@ def _find_starting_point(args: Any, requested: Any, path: Any, *, suffix: str) -
     if requested is False and not is_restart_of(progress.run_id):
         raise earlier_training_error(path)
 
-    is_new_request = is_new_choice(request, saved_request=progress.request, run_id=progress.run_id)
+    choice = None if requested is True else request
+    is_new_request = is_new_choice(choice, saved_request=progress.request, run_id=progress.run_id)
     if checkpoint is not None and is_new_request:
         announce_abandoned_copy(
             checkpoint.path, path=path, consequence="will now be deleted, even those of later steps"
@@ -172,7 +173,7 @@ def _find_starting_point(args: Any, requested: Any, path: Any, *, suffix: str) -
     if checkpoint is not None and checkpoint.has_optimizer and not prefers_state(saved_state, checkpoint.step):
         return StartingPoint(layout=checkpoint.layout or progress.layout, checkpoint=checkpoint, request=request)
 
-    if checkpoint is not None and request is not None and progress.step > checkpoint.step:
+    if checkpoint is not None and choice is not None and progress.step > checkpoint.step:
         warn_if_request_is_superseded(checkpoint.path, step=progress.step, path=path)
     return StartingPoint(
         layout=progress.layout,
