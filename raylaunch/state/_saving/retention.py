@@ -1,7 +1,7 @@
 """Decides which checkpoints stay. `checkpoints/directories.py` records the kinds, and deletes the other checkpoints.
 
 A checkpoint competes only with later checkpoints of its own kind, so the saves that State makes on its own never
-displace the saves that the program has asked for.
+displace the saves that the program has asked for, unless the disk is full.
 """
 
 from __future__ import annotations
@@ -50,12 +50,10 @@ def retained_names(kinds: Mapping[CheckpointId, Kind], *, keep: int) -> set[str]
 def superseded_names(kinds: Mapping[CheckpointId, Kind]) -> list[str]:
     """Return the checkpoints that a full disk may cost, in the order in which to delete them.
 
-    Any later checkpoint supersedes a regular one, but only a later requested checkpoint supersedes a requested one.
+    Even the last requested checkpoint goes once a newer checkpoint exists, or it could make all later saves fail.
     """
-    checkpoints = sorted(kinds)
-    regular = [checkpoint.name for checkpoint in checkpoints[:-1] if kinds[checkpoint] == "regular"]
-    requested = [checkpoint.name for checkpoint in checkpoints if kinds[checkpoint] == "requested"]
-    return regular + requested[:-1]
+    older = sorted(kinds)[:-1]
+    return [checkpoint.name for kind in EXPIRING_KINDS for checkpoint in older if kinds[checkpoint] == kind]
 
 
 set_public_module("raylaunch.state", Checkpoint)

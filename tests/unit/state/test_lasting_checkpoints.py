@@ -80,6 +80,29 @@ def test_a_quota_on_any_rank_costs_superseded_checkpoints_instead_of_the_result(
     assert {(1, "permanent"), (6, "requested"), (8, "permanent")} <= set(kinds(path))
 
 
+@pytest.mark.parametrize("save_interval_seconds", [0, None])
+def test_a_disk_with_room_for_two_checkpoints_gets_each_later_one(tmp_path, monkeypatch, caplog, save_interval_seconds):
+    def enforce_size():
+        if len(list(tmp_path.glob("*/.committed"))) >= 2:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    before_each_write(monkeypatch, enforce_size)
+    for pause_at in (3, None):
+        with (
+            contextlib.suppress(PlannedExit),
+            new_state(tmp_path, save_interval_seconds=save_interval_seconds) as state,
+        ):
+            for step in state.steps(6):
+                state["count"] += 1
+                if step == 0:
+                    state.save()
+                if step + 1 == pause_at:
+                    state.pause()
+    assert [kind for _, kind in kinds(tmp_path)] == ["regular", "permanent"]
+    assert resumed_step(tmp_path) == 6
+    assert "a checkpoint has failed" not in caplog.text
+
+
 def test_an_error_that_only_mentions_a_full_disk_deletes_nothing(tmp_path, monkeypatch):
     with new_state(tmp_path) as state:
         for step in state.steps(4):
