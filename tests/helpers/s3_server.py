@@ -25,6 +25,10 @@ class Bucket:
     outage: Path
     #: If this file exists, the upload of rank 1's data takes as many seconds as it says.
     delay: Path
+    #: While this file exists, the first attempt of each request fails. If the file says "after", it has its effect.
+    flaky: Path
+    #: While this file exists, the server has the limits of Amazon's directory buckets.
+    directory_rules: Path
     #: The server appends a line for each request.
     log: Path
 
@@ -65,10 +69,10 @@ class S3Server:
         self._process.communicate()
 
     def new_bucket(self) -> Bucket:
-        files = {name: self._folder / name for name in ("outage", "delay", "log")}
+        files = {name: self._folder / name for name in ("outage", "delay", "flaky", "directory_rules", "log")}
         bucket = Bucket(f"b-{secrets.token_hex(4)}", self._endpoint, **files)
-        bucket.outage.unlink(missing_ok=True)
-        bucket.delay.unlink(missing_ok=True)
+        for switch in (bucket.outage, bucket.delay, bucket.flaky, bucket.directory_rules):
+            switch.unlink(missing_ok=True)
         bucket.request("PUT", bucket.name)
         return bucket
 
@@ -79,6 +83,7 @@ def serve(folder: Path, descriptor: int) -> None:
     from werkzeug.serving import make_server
 
     moto = create_backend_app("s3")
+    failed_requests = set()
 
     def error(status: int, code: str) -> Response:
         return Response(f"<Error><Code>{code}</Code><Message>{code}</Message></Error>", status)
@@ -93,6 +98,21 @@ def serve(folder: Path, descriptor: int) -> None:
             return error(403, "InvalidAccessKeyId")
         if (folder / "delay").exists() and request.method == "PUT" and "/__1_" in request.path:
             time.sleep(float((folder / "delay").read_text()))
+        if (folder / "flaky").exists():
+            identity = (request.method, request.full_path, request.headers.get("Range"))
+            failed_requests.symmetric_difference_update([identity])
+            if identity in failed_requests:
+                if (folder / "flaky").read_text() == "after":
+                    Response.from_app(moto, request.environ, buffered=True)
+                return error(503, "ServiceUnavailable")
+        if (folder / "directory_rules").exists():
+            prefix = request.args.get("prefix") or "/"
+            if not prefix.endswith("/") or "key-marker" in request.args:
+                return error(400, "InvalidRequest")
+            if request.method == "GET" and "list-type" in request.args:
+                response = Response.from_app(moto, request.environ, buffered=True)
+                response.data = re.sub(rb"<ETag>.*?</ETag>", b'<ETag>"no-digest"</ETag>', response.data)
+                return response
         return moto
 
     logging.getLogger("werkzeug").setLevel(logging.ERROR)

@@ -157,9 +157,15 @@ class StorageRoot:
     def entries_below(self, prefix: str) -> dict[str, list[DirectoryEntry]]:
         """List the files of all directories whose names have a prefix, by directory. S3 lists 1,000 in one request.
 
-        Other file systems would list each directory in turn, so the result is empty there.
+        Other file systems would list each directory in turn, so the result is empty there. It is also empty in one of
+        Amazon's directory buckets, which refuse a prefix that doesn't end in a slash.
         """
-        details = self._request(self._fs.find, self.root, prefix=prefix, detail=True) if self._is_s3 else {}
+        try:
+            details = self._request(self._fs.find, self.root, prefix=prefix, detail=True) if self._is_s3 else {}
+        except OSError as error:
+            if error.errno != errno.EINVAL:  # s3fs gives this number to S3's `InvalidRequest`.
+                raise
+            details = {}
         entries: dict[str, list[DirectoryEntry]] = {}
         for path, detail in details.items():
             directory, name = posixpath.split(path.removeprefix(f"{self.root}/"))
@@ -276,7 +282,7 @@ class StorageRoot:
             if entry.name == first:
                 self._sync_parent(self._absolute_path(path))
         if self.exists(directory):
-            self._fs.rmdir(self._absolute_path(directory))
+            self._request(self._fs.rmdir, self._absolute_path(directory))
             # With Azure's hierarchical namespace, a directory is a blob, which adlfs's `rmdir` leaves in place.
             if not self.is_local and self.exists(directory):
                 self.remove_file(directory)

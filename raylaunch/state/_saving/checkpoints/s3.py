@@ -40,13 +40,18 @@ class S3Files(S3FileSystem):  # type: ignore[misc]
             kwargs["timeout"] = seconds + len(kwargs["Body"]) / SLOWEST_UPLOAD
         return self._request(super().call_s3, *args, **kwargs)
 
+    def touch(self, *args: Any, **kwargs: Any) -> Any:
+        """Write an empty file, whose request doesn't pass through `call_s3` (s3fs 2026.9)."""
+        return self._request(super().touch, *args, **kwargs)
+
     def abort_uploads(self, directory: str) -> None:
         """Abort the unfinished uploads into a directory. S3 bills for their parts, which are not objects yet."""
         bucket, _, prefix = f"{directory}/".partition("/")
-        with contextlib.suppress(Exception):  # The credentials or the server may not allow these requests.
-            # MinIO accepts only a whole key as `Prefix`. The marker also makes the listing begin at the directory.
-            for upload in self.call_s3("list_multipart_uploads", Bucket=bucket, KeyMarker=prefix).get("Uploads", []):
-                if upload["Key"].startswith(prefix):
-                    self.call_s3(
-                        "abort_multipart_upload", Bucket=bucket, Key=upload["Key"], UploadId=upload["UploadId"]
-                    )
+        # MinIO accepts only a whole key as `Prefix`, and a directory bucket accepts no key as `KeyMarker`.
+        for selection in ({"KeyMarker": prefix}, {"Prefix": prefix}):
+            with contextlib.suppress(Exception):  # The credentials or the server may not allow these requests.
+                for upload in self.call_s3("list_multipart_uploads", Bucket=bucket, **selection).get("Uploads", []):
+                    if upload["Key"].startswith(prefix):
+                        self.call_s3(
+                            "abort_multipart_upload", Bucket=bucket, Key=upload["Key"], UploadId=upload["UploadId"]
+                        )
