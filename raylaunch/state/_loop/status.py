@@ -64,6 +64,11 @@ class LoopStatus:
         return self.count + (self.kind == "epochs" and self.position.samples > 0) > self.total
 
     @property
+    def only_loads(self) -> bool:
+        """Whether the program has started a loop with the total 0, which leaves the path as it is."""
+        return self.kind != NO_LOOP and self.total == 0
+
+    @property
     def remaining(self) -> int:
         """The number of steps or epochs that the loop has yet to finish."""
         return 0 if self.position.completed_total == self.total else max(0, self.total - self.count)

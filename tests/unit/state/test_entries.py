@@ -676,7 +676,7 @@ def test_the_set_up_may_cast_and_tie_after_the_state_but_not_resize(tmp_path):
 def test_a_parameter_outside_of_a_module_keeps_its_shape(tmp_path):
     scale = nn.Parameter(torch.ones(2))
     training = Training({"scale": scale}, lambda *_: setattr(scale, "data", torch.ones(3)), lambda _: None)
-    train(lambda: training, tmp_path, total=0)
+    raylaunch.State(training.entries, path=tmp_path).save()
     for message in ("shape of scale", "scale had the shape"):
         with pytest.raises(StateError, match=message):
             train(lambda: training, tmp_path)

@@ -90,6 +90,18 @@ def test_an_experiment_that_began_before_the_result_was_saved_cannot_replace_it(
     assert resumed_step(tmp_path) == 3
 
 
+def test_the_run_whose_loop_begins_first_owns_the_path(tmp_path):
+    slow_state = new_state(tmp_path)
+    owner = job(tmp_path, 3)
+    next(owner)
+    slow_loop = slow_state.steps(9)
+    next(slow_loop)
+    list(owner)
+    with pytest.raises(StateError, match="own path"):
+        list(slow_loop)
+    assert resumed_step(tmp_path) == 3
+
+
 def test_a_later_run_leaves_the_checkpoint_that_a_live_run_needs_for_a_restart(tmp_path):
     owner = job(tmp_path, 9, keep=1)
     next(owner).save()

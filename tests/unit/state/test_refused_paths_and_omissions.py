@@ -51,9 +51,11 @@ def test_the_later_run_ends_and_can_continue_on_its_own_path(tmp_path):
 
 def test_the_earlier_run_counts_although_the_later_run_has_finished_at_a_higher_step(tmp_path):
     with raylaunch.State({"count": 1}, path=tmp_path) as earlier:
+        steps = earlier.steps(3)
+        next(steps)
         with raylaunch.State({"count": 2}, path=tmp_path) as later:
             list(later.steps(9))
-        list(earlier.steps(3))
+        list(steps)
     assert saved_count(tmp_path) == 1
 
 

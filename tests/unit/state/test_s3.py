@@ -75,7 +75,7 @@ def test_storage_that_a_rank_cannot_reach_is_an_error_and_no_new_start(cluster, 
         os.environ.update(bucket.env | (change if dist.get_rank() == rank else {}))
         give_up_at_once()
         with pytest.raises(raylaunch.CheckpointError) as caught:
-            raylaunch.State({}, path=bucket.path)
+            next(raylaunch.State({}, path=bucket.path).steps(1))
         return str(caught.value)
 
     for message in cluster.run("ab", starts):

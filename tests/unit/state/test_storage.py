@@ -136,9 +136,10 @@ def test_a_whole_path_keeps_working_elsewhere(tmp_path, place):
 
 
 def test_a_concurrent_run_with_the_same_id_is_reported_and_keeps_its_checkpoints(tmp_path, caplog):
-    first = new_state(tmp_path, keep=1)
-    train(tmp_path, 2)
-    finish(first, 5)
+    with new_state(tmp_path, keep=1) as first:
+        for step in first.steps(5):
+            if step == 0:
+                train(tmp_path, 2)
     assert steps(tmp_path) == [2, 5]
     (warning,) = warnings_in(caplog)
     assert folders(tmp_path)[0].name in warning
@@ -263,11 +264,11 @@ def test_a_disk_that_cannot_be_written_is_loaded_but_is_an_error_without_a_check
             (small_disk / "ballast").write_bytes(bytes(2**20))
     else:
         subprocess.run(["mount", "-o", "remount,ro", small_disk], check=True)
-    assert resumed_step(small_disk / "run") == 2
-    assert len(warnings_in(caplog)) == 1
+    assert next(new_state(small_disk / "run").steps(3)) == 2
+    assert sum("new ones will fail" in warning for warning in warnings_in(caplog)) == 1
     assert len(os.listdir(small_disk / "run")) == 1
     with pytest.raises(CheckpointError):
-        new_state(small_disk / "new")
+        next(new_state(small_disk / "new").steps(3))
 
 
 @pytest.mark.parametrize("writable", [True, False])
@@ -313,7 +314,7 @@ def test_a_read_error_is_retried_and_is_never_damage(tmp_path, monkeypatch, capl
     for read in (new_state, raylaunch.State.peek):
         with pytest.raises(CheckpointError, match="Input/output error"):
             read(tmp_path)
-    assert {file: data for file, data in contents(tmp_path).items() if ".claim-" not in file.name} == before
+    assert contents(tmp_path) == before
     assert warnings_in(caplog) == []
 
 

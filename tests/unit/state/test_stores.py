@@ -71,7 +71,7 @@ def test_a_mount_that_cannot_rename_or_overwrite_gets_checkpoints_and_records(tm
 def test_a_broken_operation_is_an_error_before_the_first_step(tmp_path, monkeypatch, owner, operation):
     monkeypatch.setattr(owner, operation, failing(errno.EIO))
     with pytest.raises(CheckpointError, match="Input/output error"):
-        new_state(tmp_path)
+        next(new_state(tmp_path).steps(1))
     assert os.listdir(tmp_path) == []
 
 
@@ -80,7 +80,7 @@ def test_a_rank_that_cannot_write_is_an_error_before_the_first_step(cluster, tmp
         if dist.get_rank() == 1:
             root.StorageRoot.write = failing(errno.EROFS)
         with pytest.raises(CheckpointError, match=r"rank 1.*Read-only"):
-            new_state(tmp_path / "run")
+            next(new_state(tmp_path / "run").steps(1))
         return True
 
     assert cluster.run("ab", start, agents=False) == [True, True]

@@ -149,11 +149,13 @@ class DirectoryManager:
         return self._kinds.get(checkpoint, "permanent")
 
     def claim(self) -> None:
-        """Tell other runs that this run has opened the path. Call this method after `checkpoints`."""
-        directory = max(self._kinds).name if self._kinds else ""
-        self._own_runs.add(self._run)
+        """Tell other runs that this run will write to the path. Call this method after `checkpoints`."""
+        self._run = ""  # During the set-up, other runs may have taken this run's number, and deleted checkpoints.
         with contextlib.suppress(Exception):  # The path may be read-only. Each new checkpoint has the claim too.
-            self._write_note(directory, Note(self._run, "claim"))
+            survey = self._survey()
+            kinds = _kinds_of(survey.usable_by(self._run))
+            self._own_runs.add(self._run)
+            self._write_note(max(kinds).name if kinds else "", Note(self._run, "claim"))
 
     def release(self) -> None:
         """Tell other runs that this run has left the path."""

@@ -3,7 +3,7 @@
 Two runs may use one path at the same time. Either a scheduler has started a retry while the old job still saves, or the
 later run is another experiment with the wrong path. The later run can't tell these apart, so it never judges:
 
-1. A run that opens the path takes the next *number*, and ignores the checkpoints of higher numbers.
+1. A run that begins to train or to save takes the next *number*, and ignores the checkpoints of higher numbers.
 2. A run that saves and trains on *sets aside* the later runs that have saved, and a run that completes its training
    sets aside all later runs. State neither loads nor deletes their checkpoints, and they end at their next checkpoint.
 3. A run that stops, a dead run and a copied directory set nobody aside.
@@ -11,7 +11,7 @@ later run is another experiment with the wrong path. The later run can't tell th
 No clock takes part. The runs communicate through *notes*, which are empty files:
 
 - `.run-PATH-RUN` names the writer of a checkpoint directory.
-- `.claim-PATH-RUN` says that a run has opened the path, and hasn't left it. A claim blocks nobody. It reserves the
+- `.claim-PATH-RUN` says that a run has begun there, and hasn't left. A claim blocks nobody. It reserves the
   run's number, also for its restarts, and keeps the next run from deleting the checkpoint that such a restart needs.
 - `.verdict-PATH-RUN` says that a run has been set aside.
 

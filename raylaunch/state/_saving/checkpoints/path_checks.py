@@ -72,15 +72,24 @@ def reject_temporary_path(path: SharedPath) -> None:
     path.peers.raise_on_all_ranks(StateError, problem)
 
 
-def check_path(path: SharedPath, checkpoints: list[CheckpointId], messages: Messages, *, is_fatal: bool) -> None:
+def require_visible_checkpoint(path: SharedPath, checkpoint: CheckpointId) -> None:
+    """Check that all ranks see a checkpoint that rank 0 has listed. This needs no probe, and so writes nothing."""
+    marker = f"{checkpoint.name}/{COMMIT_MARKER}"
+    try:
+        _require_visible(path, marker, is_fatal=path.is_first_generation)
+    except StateError:
+        if path.on_rank_0(lambda: path.files.exists(marker)):  # Otherwise, a run that trains has just deleted it.
+            raise
+
+
+def check_path(path: SharedPath, messages: Messages, *, has_checkpoint: bool, is_fatal: bool) -> None:
     """Check that all ranks see and can write to the path. If it has checkpoints, a failed write is only a warning."""
     consequence = "Checkpoints can be loaded, but new ones will fail until this is fixed"
     try:
         probe = path.on_rank_0(lambda: _create_probe(path))
     except CheckpointError as error:
-        if not checkpoints:
+        if not has_checkpoint:
             raise
-        _require_visible(path, f"{checkpoints[-1].name}/{COMMIT_MARKER}", is_fatal=is_fatal)
         messages.warn(f"{error}. {consequence}")
         return
     _check_probe(path, probe, is_fatal=is_fatal)
@@ -89,7 +98,7 @@ def check_path(path: SharedPath, checkpoints: list[CheckpointId], messages: Mess
         # A node may have other credentials than rank 0, or a read-only mount.
         path.on_each_rank(lambda: None if path.peers.rank == 0 else _remove_probe(path, _create_probe(path)))
     except CheckpointError as error:
-        if not checkpoints:
+        if not has_checkpoint:
             raise
         messages.warn(f"{error}. {consequence}")
 

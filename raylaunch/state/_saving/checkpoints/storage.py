@@ -149,11 +149,10 @@ class CheckpointStore:
     # -- loading -----------------------------------------------------------------------------------------------------
 
     def checkpoints(self) -> list[CheckpointId]:
-        """Check that all ranks can use the path, and return the committed checkpoints.
+        """Return the committed checkpoints, and check that a State can resume from them. This method writes nothing.
 
         Raises:
-            CheckpointError: The path can't be read, the ranks of a restart see different directories, or the path has
-                no checkpoint and can't be written. If the store is optional, an empty path only has to be readable.
+            CheckpointError: The path can't be read, or the ranks of a restart see different directories.
             StateError: The path is a checkpoint itself, or is in Ray's temporary files, or the ranks of a new run see
                 different directories.
         """
@@ -163,20 +162,12 @@ class CheckpointStore:
             path_checks.reject_vanished_checkpoints(self._shared, self._witness)
         self._witness.update(has_checkpoint=bool(checkpoints))
         self._latest = max(checkpoints, default=None)
-
-        is_required = bool(checkpoints) or not self.is_optional
-        try:
-            # In a later generation, the path has probably worked before, and a new node may still be mounting it.
-            is_fatal = is_required and self._shared.is_first_generation
-            path_checks.check_path(self._shared, checkpoints, self._messages, is_fatal=is_fatal)
-        except CheckpointError as error:
-            if is_required:
-                raise
-            self._messages.warn(f"{error}. Training continues, but all checkpoints will fail until this is fixed")
+        if self._latest is not None:
+            path_checks.require_visible_checkpoint(self._shared, self._latest)
         return checkpoints
 
     def list_checkpoints(self) -> list[CheckpointId]:
-        """Return the committed checkpoints. Unlike `checkpoints`, this method writes nothing."""
+        """Return the committed checkpoints. Unlike `checkpoints`, this method doesn't prepare a resume."""
         checkpoints = self._shared.on_rank_0(lambda: retry(self._directories.checkpoints, max_retries=LISTING_RETRIES))
         if not checkpoints and self._shared.on_rank_0(lambda: self._shared.files.exists(COMMIT_MARKER)):
             raise StateError(
@@ -253,7 +244,23 @@ class CheckpointStore:
     # -- writing -----------------------------------------------------------------------------------------------------
 
     def claim(self) -> None:
-        """Tell other runs that this run has opened the path. A rank may call this method on its own."""
+        """Check that all ranks can write, and tell other runs that this run will. Call this method after `checkpoints`.
+
+        Raises:
+            CheckpointError: The ranks of a restart see different directories, or the path has no checkpoint and can't
+                be written. If the store is optional, an empty path only causes a warning.
+            StateError: The ranks of a new run see different directories.
+        """
+        has_checkpoint = self._latest is not None
+        is_required = has_checkpoint or not self.is_optional
+        try:
+            # In a later generation, the path has probably worked before, and a new node may still be mounting it.
+            is_fatal = is_required and self._shared.is_first_generation
+            path_checks.check_path(self._shared, self._messages, has_checkpoint=has_checkpoint, is_fatal=is_fatal)
+        except CheckpointError as error:
+            if is_required:
+                raise
+            self._messages.warn(f"{error}. Training continues, but all checkpoints will fail until this is fixed")
         if self.peers.rank == 0 and self._shared.is_verified:
             self._directories.claim()
 
