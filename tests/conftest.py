@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import subprocess
@@ -56,6 +57,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if "clusters" in fixtures or INTEGRATION_TESTS in item.path.parents:
             item.add_marker(pytest.mark.integration)
     items.sort(key=_cluster_order)
+
+
+def pytest_collection_finish() -> None:
+    """Hide the collected tests and the imported libraries from State's searches, and from each garbage collection."""
+    gc.collect()
+    gc.freeze()
 
 
 def _cluster_order(item: pytest.Item) -> int:
