@@ -107,16 +107,17 @@ def wait_for_default_streams() -> None:
     """
     for device in range(device_count()):
         driver = ctypes.CDLL(LIBRARY)
-        flags, is_in_use = ctypes.c_uint(), ctypes.c_int()
-        driver.cuDevicePrimaryCtxGetState(device, ctypes.byref(flags), ctypes.byref(is_in_use))
+        is_in_use = ctypes.c_int()
+        driver.cuDevicePrimaryCtxGetState(device, ctypes.byref(ctypes.c_uint()), ctypes.byref(is_in_use))
         if not is_in_use:  # A new context would take memory of that GPU.
             continue
-        context, event = ctypes.c_void_p(), ctypes.c_void_p()
+        context = ctypes.c_void_p()
         driver.cuDevicePrimaryCtxRetain(ctypes.byref(context), device)
         driver.cuCtxSetCurrent(context)
         driver.cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED)))
         # This call fails while a blocking stream is captured. Any use of the default stream would end that capture.
         if driver.cuStreamIsCapturing(None, ctypes.byref(ctypes.c_int())) == CUDA_SUCCESS:
+            event = ctypes.c_void_p()
             driver.cuEventCreate(ctypes.byref(event), _EVENT_BLOCKING_SYNC)
             driver.cuEventRecord(event, None)
             driver.cuEventSynchronize(event)

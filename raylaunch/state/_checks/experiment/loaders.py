@@ -76,7 +76,7 @@ class LoaderComparison:
             return position
         subsets = find_subsets(dataset)
         splits, *other_splits = self._peers.gather([*map(dataset_digest, [dataset, *subsets])])
-        is_sharded = any(other != splits for other in other_splits)
+        is_sharded = any(rank_splits != splits for rank_splits in other_splits)
         # With another hash seed, a set of strings has another order. A second rank's samples are enough to show that.
         may_differ = len(set(self._peers.gather(hash("raylaunch")))) > 1 and self._messages.is_first_start
         compares_ranks = may_differ and is_divided and not is_sharded

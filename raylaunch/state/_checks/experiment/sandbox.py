@@ -40,7 +40,10 @@ _LIFETIME = 5
 #: The flags of a private mapping that replaces an existing one. Python 3.10 lacks the name MAP_FIXED.
 _PRIVATE_IN_PLACE = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | 0x10
 #: The options of `prctl`, and the mode of seccomp that takes a filter.
-_SET_DUMPABLE, _SET_NO_NEW_PRIVS, _SET_SECCOMP, _MODE_FILTER = 4, 38, 22, 2
+_SET_DUMPABLE = 4
+_SET_NO_NEW_PRIVS = 38
+_SET_SECCOMP = 22
+_MODE_FILTER = 2
 
 
 def start_fork(produce: Callable[[], Iterable[Any]]) -> Connection:

@@ -20,9 +20,15 @@ from collections.abc import Collection
 PROCESSORS = {"x86_64": (0xC000003E, 1), "aarch64": (0xC00000B7, 2)}
 
 #: The verdicts of a filter. `_SKIP` returns success without executing the call, or an error number that is added to it.
-_ALLOW, _END, _SKIP = 0x7FFF0000, 0x30000, 0x50000
+_ALLOW = 0x7FFF0000
+_END = 0x30000
+_SKIP = 0x50000
 #: The instructions of classic BPF.
-_LOAD, _AND, _JUMP, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x54, 0x05, 0x15, 0x06
+_LOAD = 0x20
+_AND = 0x54
+_JUMP = 0x05
+_JUMP_IF_EQUAL = 0x15
+_RETURN = 0x06
 
 #: The first argument of the calls in these two groups is a descriptor.
 _WRITING = "write:1:64 writev:20:66 sendto:44:206"
