@@ -72,6 +72,8 @@ class InitialInventory:
         # view and corrupt its base tensor. Lists and dicts don't support weak references, but a mix-up is harmless for
         # them: the contents are restored into a container that the program no longer uses.
         self._references: dict[str, weakref.ref[object]] = {}
+        #: The origins of each optimizer's tensors, by the optimizer's key and the tensor's key.
+        self.optimizer_origins: dict[str, dict[str, str | None]] = {}
 
     def add(self, traversal: EntryTraversal, names: Collection[str]) -> None:
         self.stateful_keys |= {key for key in traversal.stateful if tree.belongs_to(key, names)}
@@ -83,6 +85,10 @@ class InitialInventory:
                 self.attribute_names[key] = frozenset(tree.attributes_of(traversal.mutable[key]))
                 with contextlib.suppress(TypeError):
                     self._references[key] = weakref.ref(traversal.mutable[key])
+        for _, node in traversal.optimizers:
+            if tree.belongs_to(node.key, names):
+                keys = [key for key, _ in tree.flatten({node.key: node.state}) if key in traversal.tensors]
+                self.optimizer_origins[node.key] = {key: self.origin_of(traversal.tensors[key]) for key in keys}
 
     def origin_of(self, value: object) -> str | None:
         """Return the key that an object had when the State was created, or None if the object is newer."""
@@ -154,6 +160,8 @@ class EntryTraversal:
         self.trainable: dict[str, torch.Tensor] = {}
         #: The module parameters that don't require gradients, by key.
         self.frozen: dict[str, torch.Tensor] = {}
+        #: The optimizers, each with its node.
+        self.optimizers: list[tuple[Optimizer, SavedObject]] = []
         #: The parameter groups of each optimizer, by the optimizer's key.
         self.optimizer_parameters: dict[str, list[list[Leaf]]] = {}
         #: See `Structure.properties`.
@@ -170,7 +178,6 @@ class EntryTraversal:
         self._parameter_names: dict[int, str] = {}
         #: Without an inventory, an object's origin is the first key under which this traversal finds it.
         self._first_keys: dict[int, str] = {}
-        self._optimizers: list[tuple[Optimizer, SavedObject]] = []
         self._checked_definitions: set[object] = set()
         self._deferred_state_dicts: list[tuple[SavedObject, object, VisitScope]] = []
         #: The parameters inside other stateful objects, whose state dicts detach them, by memory key.
@@ -192,12 +199,17 @@ class EntryTraversal:
 
         # Each rank computes its own share of this list, but the ranks may have added their tensors in any order.
         self.replicated.sort(key=lambda chunk: chunk.leaf.key)
-        for optimizer, node in self._optimizers:
+        for optimizer, node in self.optimizers:
             node.parameters = [self._describe_group(group) for group in optimizer.param_groups]
             self.optimizer_parameters[node.key] = node.parameters
 
         if self._inventory is None:
             return
+        for _, node in self.optimizers:
+            origins = self._inventory.optimizer_origins.get(node.key, {})
+            node.keeps_initial_tensors = all(
+                self._inventory.origin_of(self.tensors.get(key)) == origin for key, origin in origins.items()
+            )
         missing_keys = self._inventory.required_object_keys - self.stateful.keys()
         if missing_keys:
             raise StateError(
@@ -326,7 +338,7 @@ class EntryTraversal:
         node = SavedObject(key=key, state=Verbatim(None))
         self._deferred_state_dicts.append((node, value, inner_scope))
         if is_optimizer:
-            self._optimizers.append((value, node))
+            self.optimizers.append((value, node))
             sizes = [len(group["params"]) for group in value.param_groups]
             self.properties[Property("sizes of the groups", key)] = str(sizes)
         return node
@@ -414,7 +426,7 @@ class EntryTraversal:
         """
         trained_ids = {
             id(parameter)
-            for optimizer, node in self._optimizers
+            for optimizer, node in self.optimizers
             if tree.belongs_to(node.key, self.entries)
             for parameter in objects.parameters_of(optimizer)
         }
@@ -446,7 +458,7 @@ class EntryTraversal:
     def unsaved_parameters(self) -> list[tuple[str, torch.Tensor]]:
         """Return the unsaved parameters of the optimizers that also have saved ones, each with its optimizer's key."""
         found = []
-        for optimizer, node in self._optimizers:
+        for optimizer, node in self.optimizers:
             parameters = objects.parameters_of(optimizer)
             unsaved = [item for item in parameters if not (id(item) in self._parameter_names or self._is_stored(item))]
             if len(unsaved) < len(parameters):

@@ -284,8 +284,13 @@ def _saved_positions(key: str, saved_group: list[Leaf], current_group: list[Leaf
     return [positions[name] for name in current_names]
 
 
-def load_optimizer(optimizer: Optimizer, state: dict[str, Any], saved_parameters: list[list[Leaf]]) -> None:
-    """Load the state dict of an optimizer, and undo the changes that torch (2.13) makes to it while loading."""
+def load_optimizer(
+    optimizer: Optimizer, state: dict[str, Any], saved_parameters: list[list[Leaf]], *, fills_tensors: bool
+) -> None:
+    """Load the state dict of an optimizer, and undo the changes that torch (2.13) makes to it while loading.
+
+    With `fills_tensors`, a group's tensor receives the value that an earlier job has had as a plain number.
+    """
     groups = optimizer.param_groups
     states: Any = getattr(optimizer, "state", {})  # A wrapper around several optimizers may lack this attribute.
     groups_before = [dict(group) for group in groups]
@@ -311,8 +316,8 @@ def load_optimizer(optimizer: Optimizer, state: dict[str, Any], saved_parameters
             original = original_group.get(name)
             if _has_same_tensors(value, original):
                 group[name] = original
-            elif isinstance(value, float) and isinstance(original, torch.Tensor) and original.numel() == 1:
-                group[name] = original.fill_(value)  # The earlier job had a plain number.
+            elif fills_tensors and isinstance(value, float) and isinstance(original, torch.Tensor):
+                group[name] = original.fill_(value)
 
     # torch casts all state to the dtype of its parameter, which would destroy fp32 master weights.
     loaded_states: Any = getattr(optimizer, "state", {})

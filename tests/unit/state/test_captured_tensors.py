@@ -88,3 +88,24 @@ def test_two_saved_tensors_never_share_one_tensor_of_the_set_up(tmp_path):
         "anchor": [1, 1],
         "current": [5, 5],
     }
+
+
+@pytest.mark.parametrize("convert", [torch.clone, float])
+def test_a_constant_of_the_program_is_not_overwritten_if_the_loop_replaces_it(tmp_path, convert):
+    def train(path, total):
+        weight = nn.Parameter(torch.zeros(2))
+        base_rate = torch.tensor(RATE)
+        anchor = torch.ones(2)
+        optimizer = torch.optim.SGD([weight], lr=base_rate)
+        optimizer.state[weight]["average"] = anchor
+        with raylaunch.State({"weight": weight, "optimizer": optimizer}, path=path) as state:
+            for step in state.steps(total):
+                optimizer.param_groups[0]["lr"] = convert(base_rate / (step + 1))
+                optimizer.zero_grad()
+                (weight - anchor).square().sum().backward()
+                optimizer.step()
+                optimizer.state[weight]["average"] = optimizer.state[weight]["average"].lerp(weight.detach(), 0.5)
+        return base_rate.item(), anchor.tolist(), weight.tolist(), optimizer.state[weight]["average"].tolist()
+
+    train(tmp_path / "resumed", 3)
+    assert train(tmp_path / "resumed", 6) == train(tmp_path / "whole", 6)
