@@ -350,6 +350,18 @@ def test_accumulated_gradients_are_reported_once(tmp_path, caplog, has_scaler, s
     assert ["batches_per_step" in message for message in said(caplog)] == [True] * is_reported
 
 
+def test_a_gradient_is_reported_if_a_later_step_trains_only_other_parameters(tmp_path, caplog):
+    heads = nn.ModuleList([nn.Linear(1, 1), nn.Linear(1, 1)])
+    optimizer = torch.optim.SGD(heads.parameters(), lr=0.1)
+    with raylaunch.State({"heads": heads, "optimizer": optimizer}, path=tmp_path) as state:
+        for step in state.steps(4):
+            heads[step % 2](torch.ones(1)).backward()
+            if step % 2:
+                optimizer.step()
+                optimizer.zero_grad()
+    assert ["left gradients" in message for message in said(caplog)] == [True]
+
+
 def test_without_an_optimizer_hook_the_gradients_are_read_only_in_the_first_steps_that_have_them(monkeypatch):
     """A CUDA graph updates the weights and zeroes the gradients without calling Python."""
     model = nn.Linear(1, 1, bias=False)

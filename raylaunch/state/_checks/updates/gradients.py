@@ -64,14 +64,16 @@ class LeftGradient:
         return self._gradient is not None
 
     def _before_accumulation(self, _gradient: Tensor) -> None:
-        gradient = self._gradient
-        # Reading a gradient would break the capture of a CUDA graph.
-        is_capturing = self._parameter.is_cuda and torch.cuda.is_current_stream_capturing()
-        is_readable = self._is_present() and not is_capturing
-        self._has_grown = is_readable and gradient is not None and bool(local_shard(gradient).any())
+        self._has_grown = self._has_values()
         self.may_be_accumulated |= self._has_grown
         if not self._has_grown:
             self.close()
+
+    def _has_values(self) -> bool:
+        # Reading a gradient would break the capture of a CUDA graph.
+        is_capturing = self._parameter.is_cuda and torch.cuda.is_current_stream_capturing()
+        is_readable = self._is_present() and not is_capturing
+        return is_readable and self._gradient is not None and bool(local_shard(self._gradient).any())
 
     def _is_present(self) -> bool:
         return self._parameter.grad is self._gradient
@@ -81,6 +83,7 @@ class LeftGradient:
         if self._gradient is None or not any(item is self._parameter for item in parameters_of(optimizer)):
             return False
         is_used = self._has_grown and self._is_present()
+        self.may_be_accumulated |= self._has_values()  # The later steps may have trained only other parameters.
         self.close()
         return is_used
 
