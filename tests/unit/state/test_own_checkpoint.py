@@ -125,4 +125,4 @@ def test_a_file_name_for_save_gets_advice(tmp_path):
 def test_the_programs_own_file_as_path_gets_advice(tmp_path):
     (tmp_path / "checkpoint.pt").touch()
     with pytest.raises(raylaunch.CheckpointError, match="must be a directory"):
-        next(raylaunch.State({}, path=tmp_path / "checkpoint.pt").steps(1))
+        raylaunch.State({}, path=tmp_path / "checkpoint.pt")

@@ -72,6 +72,17 @@ def reject_temporary_path(path: SharedPath) -> None:
     path.peers.raise_on_all_ranks(StateError, problem)
 
 
+def reject_file(path: SharedPath) -> None:
+    """Raise `CheckpointError` if the path is a file, such as `model.pt`, which would look like an empty directory."""
+
+    def look_up_directory() -> None:
+        with contextlib.suppress(FileNotFoundError):
+            os.stat(f"{path.files.root}/")
+
+    if path.files.is_local:
+        path.on_rank_0(look_up_directory)
+
+
 def require_visible_checkpoint(path: SharedPath, checkpoint: CheckpointId) -> None:
     """Check that all ranks see a checkpoint that rank 0 has listed. This needs no probe, and so writes nothing."""
     marker = f"{checkpoint.name}/{COMMIT_MARKER}"

@@ -164,6 +164,8 @@ class CheckpointStore:
         self._latest = max(checkpoints, default=None)
         if self._latest is not None:
             path_checks.require_visible_checkpoint(self._shared, self._latest)
+        elif not self.is_optional:
+            path_checks.reject_file(self._shared)
         return checkpoints
 
     def list_checkpoints(self) -> list[CheckpointId]:
