@@ -22,6 +22,10 @@ def write_new_folder():
     pathlib.Path(f"{file.parent}.new", file.name).write_text("2")
     return f"{file.parent}.new"
 
+def extract_new_folder():
+    archive = shutil.make_archive(f"{file.parent}.archive", "tar", write_new_folder())
+    shutil.unpack_archive(archive, file.parent)
+
 def step():
     raylaunch.get_context().progress(0)
     raylaunch.get_context().progress(1)
@@ -52,6 +56,7 @@ if os.environ["RAYLAUNCH_GENERATION"] == "1":
         pytest.param("os.write(os.open(file, os.O_WRONLY), b'2')", 2, id="descriptor"),
         pytest.param("os.replace(f'{write_new_folder()}/config.json', file)", 2, id="rename"),
         pytest.param("os.replace(src=f'{write_new_folder()}/config.json', dst=file)", 2, id="rename by keywords"),
+        pytest.param("extract_new_folder()", 2, id="extracted archive"),
         pytest.param("file.unlink(); file.write_text('2')", 2, id="delete and write"),
         pytest.param("shutil.rmtree(file.parent); os.rename(write_new_folder(), file.parent)", 2, id="new folder"),
     ],

@@ -71,6 +71,8 @@ def finish_writes(is_in_loop: bool | None = None) -> None:
 def install(store: SourceStore) -> None:
     """Lead this process's readings of configuration files through the store, and watch its writes."""
     builtins.open = io.open = _Open(store, "io:open")
+    if "tarfile" in sys.modules:  # It extracts through a reference to `open` that it has taken at its import.
+        vars(sys.modules["tarfile"])["bltn_open"] = builtins.open
     # An audit hook would see all writes, but Python calls it for every `id`, which doubles the time of `deepcopy`.
     for name in _CHANGING_FUNCTIONS:
         patch = _Change(store, f"os:{name}")
