@@ -435,8 +435,8 @@ class LocalCluster:
         if visible_gpus := _visible_gpus():
             logger.warning(
                 "LocalCluster: a node gets fake GPUs, because this machine has too few GPUs to give each node its own."
-                " NCCL can't use fake GPUs. To let the nodes share the real GPUs, pass share_gpus=True, and request at"
-                " most gpus=%d for each node. Or use backend='gloo'",
+                " Its ranks get no real GPU, so they need backend='gloo'. To let the nodes share the real GPUs"
+                " instead, pass share_gpus=True, and request at most gpus=%d for each node",
                 len(visible_gpus),
             )
         exported_gpus = device_order(os.environ)
