@@ -217,8 +217,8 @@ def _add_profile(commands: Any) -> None:
         help="show why a live run is slow, and which rank the others wait for",
         description="Traces a few steps of all ranks with torch.profiler, and prints how long each rank waits in "
         "collectives and in its loader. Saves the traces of up to 8 ranks in a new directory. Works on every node of "
-        "the cluster. On GPUs, the command is experimental: it has never run on a real GPU, and NVIDIA's CUPTI can "
-        "leave the training slower until its next restart. Exit code: 0, or 2 if the run can't be traced.",
+        "the cluster. On GPUs, the command is experimental, and NVIDIA's CUPTI can leave the training slower until "
+        "its next restart. Exit code: 0, or 2 if the run can't be traced.",
     )
     profile.add_argument("run", metavar="RUN", nargs="?", help=f"{_RUN_HELP}; optional if there is only one run")
     profile.add_argument("--steps", type=int, default=10, metavar="N", help="how many steps to trace; default: 10")
