@@ -7,6 +7,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
@@ -18,9 +19,18 @@ from raylaunch._internal.plugins.spot.metadata import ADDRESS_VARIABLE
 from raylaunch._internal.plugins.spot.watcher import FAILURES_BEFORE_WARNING
 from raylaunch._internal.private_apis import ray_private
 from tests.helpers.harness import LONGEST
-from tests.helpers.jobs import ray_command
 from tests.helpers.metadata_server import MetadataServer
 from tests.integration.programs.steps import step_and_save_until, steps_made, wait_for_steps
+
+#: `ray start` (Ray 2.60) either refuses to join any cluster, or replaces a loopback address by that of the network.
+RAY_ON_LOOPBACK = """
+from ray._private import ray_constants, services
+from ray.scripts.scripts import main
+
+ray_constants.ENABLE_RAY_CLUSTER = True
+services.resolve_ip_for_localhost = lambda host: host
+main()
+"""
 
 
 @pytest.fixture
@@ -28,9 +38,11 @@ def evicted(changing_nodes):
     """Add a node as administrators do, whose Ray drains it when it gets SIGTERM. Return its process."""
     folder = tempfile.mkdtemp(prefix="rl-node-", dir="/tmp")  # TMPDIR may be too long for sockets.
     options = ["--block", f"--address={changing_nodes.address}", "--num-cpus=2", f"--temp-dir={folder}"]
+    options.append("--node-ip-address=127.0.0.1")
+    command = [sys.executable, "-c", RAY_ON_LOOPBACK, "start", *options]
     environment = {**os.environ, "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "600"}
     with Path(folder, "output.txt").open("wb") as output:
-        node = subprocess.Popen(ray_command("start", *options), stdout=output, stderr=output, env=environment)
+        node = subprocess.Popen(command, stdout=output, stderr=output, env=environment)
     yield node
     node.kill()
     node.wait()

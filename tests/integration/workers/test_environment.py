@@ -20,8 +20,10 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import raylaunch
+from raylaunch._internal.core.driver.joining import join
 from raylaunch._internal.core.driver.runner import program_arguments
 from raylaunch._internal.core.system import temporary_env
+from raylaunch._internal.private_apis import ray_private
 from tests.helpers.command_lines import PRELUDE, SEES, CommandLine, said
 from tests.helpers.harness import CONDA, nothing_is_left
 
@@ -45,11 +47,13 @@ def two_nodes():
         [*clean, sys.executable, "-c", CLUSTER], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:
         words = next(line.split() for line in process.stdout if line.startswith("cluster "))
+        credentials = {"mode": os.environ.get("RAY_AUTH_MODE"), "token": os.environ.get("RAY_AUTH_TOKEN")}
         # Ray 2.60's `init` sets this variable, which would redirect the breakpoints of later tests.
         with temporary_env.environment({"PYTHONBREAKPOINT": os.environ.get("PYTHONBREAKPOINT")}):
-            ray.init(address=words[1], log_to_driver=False)
+            join(words[1], {"log_to_driver": False}, origin="the test's cluster", advice="")
         yield SimpleNamespace(address=words[1], nodes=words[2:])
         ray.shutdown()
+        ray_private.set_credentials(**credentials)
         process.stdin.close()
         assert process.wait(60) == 0
 
