@@ -158,7 +158,7 @@ bench: $(BENCH_READY)  ## compare raylaunch with torchrun, Ray Train and mp.spaw
 	$(BIN)/python -m benchmarks.bench --write
 
 # Only a real GPU's figures may replace the table. Elsewhere, the benchmark trains a tiny model, and only prints.
-bench-gpu: $(GPU_READY)  ## launches, recoveries and snapshots of a Llama with 13 GB of state on one GPU: about 10 minutes
+bench-gpu: $(GPU_READY)  ## launches, recoveries and snapshots of a Llama with 13 GB of state on one GPU
 	$(CUDA_VENV)/bin/python -m benchmarks.gpu $$($(PYTHON) tests/gpu/devices.py 2>/dev/null && echo --write)
 
 lint: $(READY)  ## style, formatting, import rules and spelling

@@ -50,7 +50,7 @@ def test_the_stacks_show_the_rank_that_nccl_waits_for(two_nodes, tmp_path):
 
 
 def test_each_profile_finds_the_rank_that_nccl_waits_for(machine, two_nodes, tmp_path, monkeypatch):
-    """The second profile attaches CUPTI again."""
+    """The second profile starts in a process that has already loaded CUPTI."""
     monkeypatch.chdir(tmp_path)
     reports = []
     options = {"args": (tmp_path / "stop",), "kwargs": {"slow_rank": 1}, "on_report": reports.append}
