@@ -334,7 +334,7 @@ def test_a_changed_loader_is_refused_unless_it_is_accepted(tmp_path, caplog, cha
 
 
 @pytest.mark.parametrize(
-    ("has_scaler", "steps_per_update", "is_reported"), [(False, 4, True), (True, 4, False), (False, 1, False)]
+    ("has_scaler", "steps_per_update", "is_reported"), [(False, 4, True), (True, 4, True), (False, 1, False)]
 )
 def test_accumulated_gradients_are_reported_once(tmp_path, caplog, has_scaler, steps_per_update, is_reported):
     """The update calls no optimizer's hook, and each step ends with gradients, as under a CUDA graph."""

@@ -211,6 +211,37 @@ def test_gradients_that_are_accumulated_across_steps_are_refused():
     assert run(ignore_warnings=["gradients"]) == 8
 
 
+def train_with_scaler(*, steps_per_update, overflows, zeroes_first):
+    """Like a GAN, the program trains two models, and the second loss also leaves gradients in the first model."""
+    models = torch.nn.ModuleList([torch.nn.Linear(1, 1), torch.nn.Linear(1, 1)])
+    optimizers = [torch.optim.SGD(model.parameters()) for model in models]
+    scaler = torch.amp.GradScaler("cpu")
+    with raylaunch.State({"models": models, "optimizers": optimizers, "scaler": scaler}) as state:
+        for step in state.steps(30):
+            factor = torch.inf if step < overflows * steps_per_update else 1
+            has_update = (step + 1) % steps_per_update == 0
+            for index in (1, 0):
+                if zeroes_first and step % steps_per_update == 0:
+                    optimizers[index].zero_grad()
+                scaler.scale(models[0](models[1](torch.ones(1))) * factor).backward()
+                if has_update:
+                    scaler.step(optimizers[index])
+            if has_update:
+                scaler.update()
+                if not zeroes_first:
+                    models.zero_grad()
+    return state.step
+
+
+@pytest.mark.parametrize("zeroes_first", [False, True])
+@pytest.mark.parametrize("overflows", [0, 6])
+def test_only_accumulation_is_refused_beside_a_scaler(caplog, overflows, zeroes_first):
+    assert train_with_scaler(steps_per_update=1, overflows=overflows, zeroes_first=zeroes_first) == 30
+    assert "gradients" not in caplog.text
+    with pytest.raises(StateError, match="gradients of an earlier step"):
+        train_with_scaler(steps_per_update=2, overflows=overflows, zeroes_first=zeroes_first)
+
+
 def test_save_without_a_path_is_refused():
     with pytest.raises(StateError, match="no path"), raylaunch.State({}) as state:
         state.save()

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.amp import GradScaler
 from torch.optim.swa_utils import AveragedModel
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, SequentialSampler
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 import raylaunch
 from raylaunch import StateError
@@ -138,6 +138,20 @@ def a_loader_in_a_generator(training, **arguments):
 @mistake("plain_loader", nightly, pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning"))
 def a_loader_with_workers(training, **arguments):
     train_on(training, plain_loader(num_workers=1, multiprocessing_context="fork"), **arguments)
+
+
+@mistake("plain_loader")
+def a_loader_of_a_stream(training, **arguments):
+    class Stream(IterableDataset):
+        def __iter__(self):
+            return iter(range(40))
+
+    train_on(training, DataLoader(Stream(), batch_size=2), **arguments)
+
+
+@mistake("plain_loader")
+def a_loader_with_its_own_sampler(training, **arguments):
+    train_on(training, DataLoader(range(40), batch_sampler=[[index, index + 1] for index in range(20)]), **arguments)
 
 
 @pytest.mark.parametrize(("program", "name"), MISTAKES)
@@ -366,29 +380,28 @@ def a_loader_that_saves_a_position_for_all_ranks(training):
 
 @correct()
 def a_sampler_that_begins_at_the_states_step(training):
-    state = training.state()
+    state = raylaunch.State(training.entries, ignore_warnings=["plain_loader"])
     train(training, state=state, batches=plain_loader(sampler=range(2 * state.step, 40)))
 
 
-@correct(nightly)
-def a_batch_sampler_that_skips_to_the_states_step(training):
-    class Skipping(BatchSampler):
-        def __iter__(self):
-            return itertools.islice(super().__iter__(), state.step, None)
+@correct()
+def a_stream_in_per_rank(training):
+    class Stream(IterableDataset):
+        count = 0
 
-    state = training.state()
-    sampler = Skipping(SequentialSampler(range(40)), batch_size=2, drop_last=False)
-    train(training, state=state, batches=DataLoader(range(40), batch_sampler=sampler, generator=torch.Generator()))
-
-
-@correct(nightly)
-def a_stream_that_draws_from_the_global_generator(training):
-    class Noise(IterableDataset):
         def __iter__(self):
             while True:
-                yield torch.randn(())
+                self.count += 1
+                yield self.count
 
-    train(training, batches=DataLoader(Noise(), batch_size=2, generator=torch.Generator()))
+        def state_dict(self):
+            return {"count": self.count}
+
+        def load_state_dict(self, values):
+            self.count = values["count"]
+
+    stream = Stream()
+    train(training, batches=DataLoader(stream, batch_size=2, generator=torch.Generator()), per_rank={"stream": stream})
 
 
 @pytest.mark.parametrize("program", CORRECT)

@@ -20,6 +20,8 @@ from raylaunch.state._entries.tensors import is_sharded, local_shard
 #: The number of steps in which a process reads the gradients. Reading waits for the GPU, and under a CUDA graph every
 #: step seems to lack an update, because the optimizer's hooks don't run.
 MAX_GRADIENT_CHECKS = 3
+#: A `GradScaler` skips the first updates, until it has halved its scale of 2**16 often enough.
+MAX_CHECKS_WITH_SCALER = 20
 
 
 class PendingGradients:
@@ -38,11 +40,13 @@ class PendingGradients:
 
     def find(self) -> Tensor | None:
         """After a step without an update, return a trained parameter that has a gradient, if there is one."""
-        # A scaler skips the optimizer's step if gradients overflow.
-        if self._has_scaler or self._rank > 0 or self._check_count == MAX_GRADIENT_CHECKS:
+        limit = MAX_CHECKS_WITH_SCALER if self._has_scaler else MAX_GRADIENT_CHECKS
+        if self._rank > 0 or self._check_count >= limit:
             return None
         parameters = dict.fromkeys(item for owner in self._parameter_owners for item in _parameters_of(owner()))
         gradients = [(item, item.grad) for item in parameters if item.requires_grad and item.grad is not None]
+        if self._has_scaler:  # A sharded gradient can't be watched, so each skipped update would cause a warning.
+            gradients = [(parameter, gradient) for parameter, gradient in gradients if not is_sharded(parameter)]
         if gradients:  # A program may begin with many steps that only collect data.
             self._check_count += 1
         return next((parameter for parameter, gradient in gradients if local_shard(gradient).any()), None)
@@ -55,9 +59,13 @@ class LeftGradient:
         self._parameter = parameter
         self._gradient = parameter.grad
         self._has_grown = False
-        #: Whether a later step may have added to the gradient. FSDP2 does that without calling the parameter's hook.
-        self.may_be_accumulated = is_sharded(parameter)
+        self._has_reached_update = False
         self._hook = parameter.register_hook(self._before_accumulation)
+
+    @property
+    def may_be_accumulated(self) -> bool:
+        """Whether a later step may have kept the gradient. FSDP2 adds to it without calling the parameter's hook."""
+        return self._has_grown or self._has_reached_update or is_sharded(self._parameter)
 
     @property
     def is_watched(self) -> bool:
@@ -65,7 +73,6 @@ class LeftGradient:
 
     def _before_accumulation(self, _gradient: Tensor) -> None:
         self._has_grown = self._has_values()
-        self.may_be_accumulated |= self._has_grown
         if not self._has_grown:
             self.close()
 
@@ -83,7 +90,7 @@ class LeftGradient:
         if self._gradient is None or not any(item is self._parameter for item in parameters_of(optimizer)):
             return False
         is_used = self._has_grown and self._is_present()
-        self.may_be_accumulated |= self._has_values()  # The later steps may have trained only other parameters.
+        self._has_reached_update = self._has_values()  # The later steps may have trained only other parameters.
         self.close()
         return is_used
 

@@ -40,7 +40,7 @@ _HARMLESS_IF = {
     "scheduler": "it is unused, or is set from state.step",
     "average": "the program restores it, or this training doesn't update it",
     "scaler": "the program restores it, or its scale may begin again",
-    "plain_loader": "the program skips ahead by state.step, or doesn't train on these batches",
+    "plain_loader": "the program skips ahead by state.step, draws random batches, or doesn't train on these batches",
 }
 #: The types of the objects that may be omitted, and that `saved_objects_of` therefore reports.
 _SAVED_TYPES = (Optimizer, LRScheduler, Tensor, *unsaved.WATCHED_TYPES, *unsaved.DATA_TYPES)

@@ -21,24 +21,14 @@ WATCHED_TYPES = (AveragedModel, GradScaler, getattr(data.dataloader, "_BaseDataL
 DATA_TYPES = (data.DataLoader, data.Sampler, data.IterableDataset)
 #: The refusal takes up to two more steps to reach all ranks, and must do so while it still saves nothing.
 WATCHED_STEPS = 3
-#: These samplers always begin at their first index. Any other sampler, or a stream, may begin at a saved position.
-_RESTARTING_SAMPLERS = (
-    data.SequentialSampler,
-    data.RandomSampler,
-    data.SubsetRandomSampler,
-    data.WeightedRandomSampler,
-    data.DistributedSampler,
-)
 
 
 def progress_of(value: Any) -> Any:
     """Return a value that changes whenever the program uses the object, or None if the object can't be judged."""
     try:
-        if isinstance(value, AveragedModel | GradScaler):  # A disabled scaler's state is always empty.
-            return value.state_dict() if isinstance(value, GradScaler) else int(value.n_averaged)
-        order = value._index_sampler  # noqa: SLF001
-        sampler = order.sampler if type(order) is data.BatchSampler else order
-        return value._num_yielded if type(sampler) in _RESTARTING_SAMPLERS else None  # noqa: SLF001
+        if isinstance(value, GradScaler):  # A disabled scaler's state is always empty.
+            return value.state_dict()
+        return int(value.n_averaged if isinstance(value, AveragedModel) else value._num_yielded)  # noqa: SLF001
     except Exception:  # The object is gone, or a traceback has kept it half constructed.
         return None
 
