@@ -194,8 +194,9 @@ class LocalCluster:
         with contextlib.ExitStack() as undo:
             if not self._is_connected:
                 undo.enter_context(off_the_network())
-                mode, token = os.environ.get("RAY_AUTH_MODE"), os.environ.get("RAY_AUTH_TOKEN")
-                undo.callback(ray_private.set_credentials, mode=mode, token=token)
+                users_mode = os.environ.get("RAY_AUTH_MODE")
+                users_token = os.environ.get("RAY_AUTH_TOKEN")
+                undo.callback(ray_private.set_credentials, mode=users_mode, token=users_token)
                 ray_private.set_credentials(mode="token" if self._token else "disabled", token=self._token)
             yield
 

@@ -13,7 +13,7 @@ from raylaunch._internal.core.system import cuda_driver
 from raylaunch._internal.core.system.hidden_threads import start_hidden_thread
 from raylaunch._internal.plugins.hangs.events import Collective
 
-#: Stands for the unknown collective in which a GPU is stuck.
+#: A stuck GPU is reported as this collective, because its real collective is unknown.
 GPU_WORK = Collective(group="GPU", sequence=None, operation="its GPU's work")
 
 

@@ -134,9 +134,14 @@ def _cut_off(*, kept_descriptor: int) -> None:
     instructions = ctypes.create_string_buffer(code := build_filter(lost=lost, read_only=writable - lost))
     program = ctypes.create_string_buffer(struct.pack("HP", len(code) // 8, ctypes.addressof(instructions)))
     # A thread that blocks signals, as `subprocess` does, bypasses the handler. That death must leave no core dump.
-    _call(libc.prctl, _SET_DUMPABLE, 0, 0, 0, 0)
-    _call(libc.prctl, _SET_NO_NEW_PRIVS, 1, 0, 0, 0)
-    _call(libc.prctl, _SET_SECCOMP, _MODE_FILTER, ctypes.addressof(program), 0, 0)
+    _set_process_option(_SET_DUMPABLE, 0)
+    _set_process_option(_SET_NO_NEW_PRIVS, 1)
+    _set_process_option(_SET_SECCOMP, _MODE_FILTER, address=ctypes.addressof(program))
+
+
+def _set_process_option(option: int, value: int, *, address: int = 0) -> None:
+    unused_arguments = (0, 0)  # The kernel refuses other values.
+    _call(ctypes.CDLL(None).prctl, option, value, address, *unused_arguments)
 
 
 def _call(function: Callable[..., int], *arguments: int) -> None:
