@@ -5,11 +5,14 @@ A closure that holds these tensors imitates the graph. `tests/gpu/test_habits.py
 
 from __future__ import annotations
 
+import copy
+
 import pytest
 import torch
 from torch import nn
 
 import raylaunch
+from raylaunch.state._run import run_link
 from tests.unit.state.observations import said
 
 RATE = 2**-6  # A tensor of float32 holds this number exactly.
@@ -62,6 +65,41 @@ def test_a_graph_continues_with_the_saved_momentum_and_rate(tmp_path, caplog, be
 
     torch.testing.assert_close(result, expected)
     assert [message for message in said(caplog) if "continuing from" not in message] == []
+
+
+def train_with_capture_below(path, total, *, uses_graph):
+    """Each start warms up on the restored values, and the first start then returns to its initial values."""
+    run_link._totals_by_path.clear()
+    weight = nn.Parameter(torch.zeros(2))
+    optimizer = torch.optim.SGD([weight], lr=RATE, momentum=0.5)
+
+    def step():
+        optimizer.zero_grad()
+        (weight - 1).square().sum().backward()
+        optimizer.step()
+
+    with raylaunch.State({"weight": weight, "optimizer": optimizer}, path=path) as state:
+        scheduler = state["scheduler"] = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.5)
+        if uses_graph:
+            optimizer.param_groups[0]["lr"] = torch.tensor(float(optimizer.param_groups[0]["lr"]))
+            step()
+            optimizer.load_state_dict(copy.deepcopy(optimizer.state_dict()))  # This replaces all its tensors.
+            step = capture(optimizer)
+            weight.data.zero_()
+            optimizer.state[weight]["momentum_buffer"].zero_()
+        for _ in state.steps(total):
+            step()
+            scheduler.step()
+    return torch.cat([weight, optimizer.state[weight]["momentum_buffer"]])
+
+
+@pytest.mark.parametrize("began_with_graph", [False, True])
+def test_a_graph_may_be_captured_below_the_state(tmp_path, began_with_graph):
+    expected = train_with_capture_below(tmp_path / "whole", 8, uses_graph=False)
+
+    train_with_capture_below(tmp_path / "resumed", 3, uses_graph=began_with_graph)
+    train_with_capture_below(tmp_path / "resumed", 5, uses_graph=True)
+    torch.testing.assert_close(train_with_capture_below(tmp_path / "resumed", 8, uses_graph=True), expected)
 
 
 class Anchored(torch.optim.Optimizer):
