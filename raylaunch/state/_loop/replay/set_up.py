@@ -106,7 +106,7 @@ class SetUpReplay:
             self._contents.read_again = None  # No prologue will be replayed.
 
     def _find_changes(self) -> set[EntryPart]:
-        """Return what has changed on any rank. torch's version counters would miss `data` and CUDA graphs."""
+        """Return the parts that differ on any rank. torch's version counters would miss `data` and CUDA graphs."""
         if not self._backups:
             return set()
         traversal = self._contents.traverse_afresh()
