@@ -317,3 +317,22 @@ def sharded_with_counted_steps(job):
             optimizer.zero_grad()
             scheduler.step()
     return {name: tensor.full_tensor() for name, tensor in model.state_dict().items()}
+
+
+def initializes_below_the_state(job):
+    """The set-up loads weights, synchronizes the average, keeps the initial checkpoint, and adds a scheduler."""
+    model, optimizer, entries = set_up()
+    average = copy.deepcopy(model.module).requires_grad_(False)
+    with raylaunch.State(entries | {"average": average}, path=job.checkpoints, overhead=job.overhead) as state:
+        loader = state.loader(samples(), global_batch_size=BATCH)
+        scheduler = state["scheduler"] = lr_scheduler.ExponentialLR(optimizer, gamma=0.5)
+        torch.manual_seed(1)
+        model.module.load_state_dict(network().state_dict())
+        state.save(keep=True)
+        average.load_state_dict(model.module.state_dict())
+        for _ in state.epochs(3):
+            train_epoch(model, optimizer, loader)
+            scheduler.step()
+            for mean, parameter in zip(average.parameters(), model.parameters(), strict=True):
+                mean.lerp_(parameter.detach(), 0.5)
+    return average.state_dict()

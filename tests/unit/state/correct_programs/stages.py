@@ -36,6 +36,23 @@ def stages_on_one_path(job):
     return model.module.state_dict()
 
 
+def stages_that_lower_the_rate(job):
+    """Each stage on the path lowers the rate below its State."""
+    torch.manual_seed(0)
+    model = DistributedDataParallel(network())
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.04)
+    entries = {"model": model, "optimizer": optimizer}
+    for total in (1, 3):
+        with raylaunch.State(
+            entries, path=job.checkpoints, overhead=job.overhead, hyperparameter_policy="saved"
+        ) as state:
+            loader = state.loader(samples(), global_batch_size=BATCH)
+            optimizer.param_groups[0]["lr"] /= 2
+            for _ in state.epochs(total):
+                train_epoch(model, optimizer, loader)
+    return model.module.state_dict()
+
+
 def absolute_loss(model, batch):
     inputs, targets = batch
     return nn.functional.smooth_l1_loss(model(inputs), targets, beta=0.2)
