@@ -4,7 +4,7 @@
   helper process (the keeper) cleans up even if the test process is killed.
 - `BackgroundRun` (_background_run.py) is a run that proceeds in a thread while the test causes failures.
   `RunSummary` is its status at one moment.
-- `check_resume` (_resume.py) checks that a failure doesn't change the result of a training function or script.
+- `check_resume` (_resume/) checks that a failure or a resize doesn't change the result of a training.
 - `_pytest_runs.py` and `_pytest_rank.py` carry assertions, skips and coverage from the ranks of a run to the test.
 
 raylaunch's pytest plugin (_pytest_plugin.py) provides a `LocalCluster` as a fixture:
@@ -29,13 +29,13 @@ from raylaunch._internal.options.checks import require_linux
 if TYPE_CHECKING:
     from raylaunch.testing._background_run import BackgroundRun, RunSummary
     from raylaunch.testing._cluster import LocalCluster
-    from raylaunch.testing._resume import check_resume
+    from raylaunch.testing._resume.check import check_resume
 
 _MODULES = {
     "BackgroundRun": "raylaunch.testing._background_run",
     "LocalCluster": "raylaunch.testing._cluster",
     "RunSummary": "raylaunch.testing._background_run",
-    "check_resume": "raylaunch.testing._resume",
+    "check_resume": "raylaunch.testing._resume.check",
 }
 __all__ = ["BackgroundRun", "LocalCluster", "RunSummary", "check_resume"]
 

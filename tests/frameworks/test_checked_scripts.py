@@ -35,8 +35,9 @@ class Module(lightning.LightningModule):
 module = Module()
 module.model = model
 callbacks = [Snapshots("run"), lightning.pytorch.callbacks.ModelCheckpoint("run", save_last=True)]
-trainer = lightning.Trainer(max_epochs=2, callbacks=callbacks, logger=False)
-trainer.fit(module, torch.utils.data.DataLoader(dataset, batch_size=512, shuffle=True))
+devices = raylaunch.get_context().world_size
+trainer = lightning.Trainer(max_epochs=2, devices=devices, callbacks=callbacks, logger=False)
+trainer.fit(module, torch.utils.data.DataLoader(dataset, batch_size=256, shuffle=True))
 """
 
 TRAINER = """
@@ -79,6 +80,15 @@ def test_the_frameworks_checkpoints_are_not_touched(tmp_path, monkeypatch, code)
     (tmp_path / "run/checkpoint-1").mkdir(parents=True)
     check_resume("train.py", num_workers=1)
     assert [path.name for path in (tmp_path / "run").iterdir()] == ["checkpoint-1"]
+
+
+@pytest.mark.usefixtures("one_node")
+@pytest.mark.parametrize("code", [LIGHTNING, TRAINER], ids=["lightning", "trainer"])
+def test_a_framework_passes_a_resize(tmp_path, monkeypatch, code):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").write_text(SET_UP.replace("torch.nn.BatchNorm1d(4), ", "") + code)
+    check_resume("train.py", num_workers=2, resume_with=1)
+    assert not list(tmp_path.glob("run/*"))
 
 
 @pytest.mark.usefixtures("one_node")

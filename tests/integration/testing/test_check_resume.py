@@ -120,8 +120,11 @@ def test_a_mistake_beside_an_ignored_entry_is_blamed_on_the_failure():
 @pytest.mark.parametrize(
     ("names", "message"),
     [
-        (["timers"], "'timers'.* progress, timer$"),
-        (["timer", "progress.second"], "'progress.second'.* progress.seconds, progress.seconds_of_data, timer$"),
+        (["timers"], "'timers'.* progress, return, timer$"),
+        (
+            ["timer", "progress.second"],
+            "'progress.second'.* progress.seconds, progress.seconds_of_data, return, timer$",
+        ),
         ("timer", "list of names"),
         (None, "list of names"),
     ],
@@ -129,3 +132,23 @@ def test_a_mistake_beside_an_ignored_entry_is_blamed_on_the_failure():
 def test_a_wrong_name_to_ignore_is_refused(names, message):
     with pytest.raises(raylaunch.ConfigError, match=message):
         check_with_times(ignore_entries=names)
+
+
+def train_on_shares(*, scales_loss):
+    torch.manual_seed(0)
+    model = nn.parallel.DistributedDataParallel(nn.Linear(4, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    with raylaunch.State({"model": model, "optimizer": optimizer}) as state:
+        batches = state.loader(torch.randn(32, 4), global_batch_size=8).endless()
+        for _ in state.steps(6):
+            scale = raylaunch.get_context().world_size if scales_loss else 1
+            (model(next(batches)).square().mean() * scale).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+
+@pytest.mark.usefixtures("one_node")
+def test_a_resize_passes_unless_it_scales_the_gradient():
+    check_resume(train_on_shares, kwargs={"scales_loss": False}, num_workers=2, resume_with=1, isolation="process")
+    with pytest.raises(AssertionError, match=r"wrong scale, (1\.9|2\.0)"):
+        check_resume(train_on_shares, kwargs={"scales_loss": True}, num_workers=1, resume_with=2)

@@ -3,7 +3,9 @@ from __future__ import annotations
 import pytest
 
 from raylaunch.state._checks.experiment import data
+from raylaunch.testing._resume import check
 from tests.helpers.forked_ranks import SAMPLE_SECONDS, Cluster, preloading
+from tests.unit.state.rehearsals import run_in_forks
 
 
 @pytest.fixture(autouse=True)
@@ -23,3 +25,10 @@ def cluster(forked_ranks, tmp_path):
     made = Cluster(tmp_path)
     yield made
     made.lose("".join(made.nodes))
+
+
+@pytest.fixture
+def forked_rehearsals(forked_ranks, tmp_path, monkeypatch):
+    """Let `check_resume` launch forked ranks instead of Ray's, in an empty working directory."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(check, "run", run_in_forks)

@@ -7,6 +7,7 @@ MODULES = (
     "torchdata.stateful_dataloader",
     "s3fs",
     "raylaunch.state._saving.loading",
+    "raylaunch.testing._resume.rank",
     "tests.unit.state.loops",
     "tests.unit.state.observations",
 )
