@@ -209,7 +209,8 @@ class Client:
 
         Args:
             action: What the program has done. A plain loop announces `OPENED`, `BEGAN` and `COMPLETED`, in this order.
-                After `NEEDS_FIXED_SIZE`, the run keeps its present world size.
+                After `NEEDS_FIXED_SIZE`, the run keeps its present world size. If `details` has another `world_size`
+                that the run allows, the run ends this generation, and keeps that size instead.
             path: The absolute path or URL of the checkpoints. The journal records it, so remove any password.
             details: Keyword arguments that depend on the action. If the state has no path, pass `number` to identify
                 the state: 1 for the first state that the process creates, and so on. With `DIVERGED`, pass
@@ -232,7 +233,7 @@ class Client:
             loop.page.optimizer_steps_at_loop_end = loop.page.optimizer_steps
 
         # Every rank announces these actions, so that the coordinator learns of them before the exit of any rank.
-        precedes_exit = action in (StateAction.PAUSED, StateAction.DIVERGED)
+        precedes_exit = action in (StateAction.PAUSED, StateAction.DIVERGED) or "world_size" in details
         if self.node_directory is None or (self._context.rank > 0 and not precedes_exit):
             return
         fields = {"generation": self._context.generation, "action": action, "path": path, **details}

@@ -53,6 +53,8 @@ class FakeCluster:
         self.no_script_until = 0.0
         #: The world size that the program doesn't support, or 0.
         self.bad_size = 0
+        #: The only world size at which the program trains, or 0.
+        self.needed_size = 0
         #: The generations that have failed because of that size.
         self.bad_size_failures: list[int] = []
         self.verdict_seconds = schedule.verdict_seconds
@@ -244,7 +246,9 @@ class FakeCluster:
             worker.state = "running"
             self.say(worker, e.WorkerJoined, worker.id, generation.number)
             self.act(worker, seconds + self.clock.any(0.0, 0.2), self._return)
-        if generation.world_size == self.bad_size:
+        if self.needed_size not in (0, generation.world_size):
+            self.act(generation.members[0], 0.01, self._ask_for_size)
+        elif generation.world_size == self.bad_size:
             self.bad_size_failures.append(generation.number)
             ending = Ending(EndKind.RAISED, error_type="RuntimeError", message="the mesh doesn't fit")
             self.act(self.clock.rng.choice(generation.members), 0.02, self.fail, ending)
@@ -271,6 +275,16 @@ class FakeCluster:
                 self._emit_step(generation, after=0.1)
                 self.act(victim, 0.2, self.die, Ending(EndKind.SIGNALED, signal=7))
                 break
+
+    def _ask_for_size(self, worker: FakeWorker) -> None:
+        """Announce the needed size, and then fail. The agent delivers the announcement first."""
+        assert worker.generation is not None
+        if worker.state != "running" or worker.cut:
+            return
+        defaults = ("", 0, 0, 0, 0, "")  # from `path` to `name_pattern`
+        action = e.StateAction.NEEDS_FIXED_SIZE
+        self.clock.post_once(0.0, e.StateUsed, worker.generation.number, action, *defaults, self.needed_size)
+        self.fail(worker, Ending(EndKind.RAISED, error_type="StateError", message="a total", _cause=Cause.WRONG_STATE))
 
     def _emit_step(self, generation: FakeGeneration, *, after: float) -> None:
         step = int(10 * (self.clock.now - self.loop_began_at))

@@ -269,11 +269,13 @@ class CoordinatorState:
         self.request_group(self.minimum_group_units, minimum=True)
         self.begin_rendezvous(backoff=0.0, expected_bundles=0)
 
-    def fix_size(self) -> None:
-        """Allow only the live generation's world size for the rest of the run."""
-        size = self.generation.world_size
-        self.spec = replace(self.spec, num_workers=(size, size), world_sizes=None)
+    def fix_size(self, size: int) -> None:
+        """Allow only this world size for the rest of the run."""
+        # The default limit for outages depends on the sizes, and the agents keep the value with which they have begun.
+        timeouts = replace(self.spec.timeouts, unreachable=self.spec.unreachable_seconds)
+        self.spec = replace(self.spec, num_workers=(size, size), world_sizes=None, timeouts=timeouts)
         self.run.sizes.working.add(size)  # A failure must not make the run give up its only size.
+        self.run.sizes.failed.discard(size)
 
     def begin_rendezvous(self, *, backoff: float, expected_bundles: int) -> None:
         """Begin a rendezvous that waits at least `backoff` seconds. See also `Rendezvous.expected_bundles`."""

@@ -412,6 +412,8 @@ class StateUsed(Event):
     missing_levels: int = 0
     #: With REQUESTED_CLEANUP, a regular expression for the names of the library's subdirectories.
     name_pattern: str = ""
+    #: With NEEDS_FIXED_SIZE, the size that the training needs, or 0 for the size of this generation.
+    world_size: int = 0
 
     def cleanup_directory(self) -> CleanupDirectory:
         return CleanupDirectory(path=self.path, name_pattern=self.name_pattern, missing_levels=self.missing_levels)

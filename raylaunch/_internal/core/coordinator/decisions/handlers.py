@@ -513,13 +513,10 @@ def state_used(state: CoordinatorState, event: events.StateUsed) -> None:
     elif event.action is events.StateAction.DIVERGED:
         state.run.restarts.errors.record_suspect_steps(event)
     elif event.action is events.StateAction.NEEDS_FIXED_SIZE:
-        if state.is_current(event.generation) and len(state.spec.bounds.sizes) > 1:
-            state.fix_size()
-            state.log(
-                f"the run keeps its size of {state.generation.world_size} from now on, because its training can't"
-                " continue at another size. After the loss of a node, it waits for a replacement",
-                Level.WARNING,
-            )
+        size = event.world_size or state.generation.world_size
+        sizes = state.spec.bounds.sizes
+        if state.is_current(event.generation) and len(sizes) > 1 and size in sizes:
+            scaling.fix_size(state, size)
     else:
         state.run.state_history.record(event)
 

@@ -498,6 +498,32 @@ def _describe_restart(state: CoordinatorState, reason: str, expected_bundles: in
     return message if reason == GROWTH_REASON else f"{message}: {reason}"
 
 
+def fix_size(state: CoordinatorState, size: int) -> None:
+    """Keep the only size at which the training can continue. Leaving another size costs no restart."""
+    state.fix_size(size)
+    is_present_size = size == state.generation.world_size
+    change = "keeps its size of" if is_present_size else f"leaves the size {state.generation.world_size}, and keeps"
+    state.log(
+        f"the run {change} {size} from now on, because its training can't continue at another size. After the loss of"
+        " a node, it waits for a replacement",
+        Level.WARNING,
+    )
+    if is_present_size:
+        return
+
+    sizes = state.run.sizes
+    layout = sizes.working_layout if sizes.latest_working == size else {}  # An earlier run may have saved at that size.
+    failures.end_generation(state)
+    state.rank_order.return_to(layout or state.rank_order.last_layout)
+    # The workers of the added bundles may be ready first, and would displace the nodes that have the snapshot.
+    trained_keys = {key for keys in layout.values() for key in keys}
+    added_bundles = [bundle for bundle in state.cluster.growth_bundles() if bundle.key not in trained_keys]
+    added_bundles.sort(key=lambda bundle: bundle.placed)
+    surplus = max(0, state.cluster.requested - state.spec.bounds.max_units)
+    state.release_groups([bundle.group for bundle in added_bundles[:surplus]])
+    formation.begin_rendezvous(state)
+
+
 # -- growth ----------------------------------------------------------------------------------------------------------
 
 
