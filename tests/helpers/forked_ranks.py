@@ -121,6 +121,7 @@ class Cluster:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.nodes: dict[str, Node] = {}
+        self.run_id = "r"
         self.generation = 0
         self.fenced = False
         self.elastic = False
@@ -162,7 +163,7 @@ class Cluster:
             )
             assignment = replace(assignment, **inherited_fields)
             env = rank_env(
-                assignment, run_id="r", max_restarts=9, error_file="", virtual_local_rank=False, use_gpu=False
+                assignment, run_id=self.run_id, max_restarts=9, error_file="", virtual_local_rank=False, use_gpu=False
             )
             if agents:
                 node = self.nodes[name] = self.nodes.get(name) or Node(self)

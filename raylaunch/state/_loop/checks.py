@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from raylaunch._client import Client
+from raylaunch._context import get_context
 from raylaunch._deadlines import Deadline
 from raylaunch._internal.private_apis import torch_private
 from raylaunch.state._checks.entries.outline import Outline
@@ -68,20 +69,30 @@ class StepChecks:
     def check_total(self, *, own_totals: frozenset[int]) -> None:
         """Refuse a total that the saved training has exceeded, unless the program only loads or repeats its stages.
 
-        `own_totals` has the totals of this process's loops on the same path, including the present loop.
+        Record a total that leaves steps to make. `own_totals` has the totals of this process's loops on the same path,
+        including the present loop.
         """
         status = self._status
         position = status.position
         is_stage = status.total in position.stage_totals and status.total == max(own_totals)
-        if status.total > 0 and status.is_beyond_total and is_new_run() and not (self._is_new_training or is_stage):
+        # Skipping this loop would complete a training that has yet to reach any of its totals.
+        cuts_short = position.completed_total is None and status.total not in position.stage_totals
+        may_refuse = (is_new_run() or cuts_short) and not (self._is_new_training or is_stage)
+        if status.total > 0 and status.is_beyond_total and may_refuse:
             self._messages.refuse_mistake(
                 "total",
                 f"the saved training run, with {position.step} steps, is beyond state.{status.kind}({status.total})."
                 f" {FRESH_START_ADVICE}",
                 harmless_if="the longer training's result is wanted",
             )
-        if status.remaining:
-            status.position = replace(position, stage_totals=own_totals)
+        if status.remaining and self._messages.refusal is None:  # A refusal may still save the position.
+            status.position = replace(
+                position,
+                total=status.total,
+                total_world_size=get_context().world_size,
+                total_run_id=get_context().run_id,
+                stage_totals=own_totals,
+            )
 
     def begin(self, *, has_storage: bool) -> None:
         self.omissions.begin()

@@ -9,6 +9,7 @@ Begin with `table.py`:
     settings.py         the rows of the model's settings
     libraries.py        the libraries' releases and defaults, which an upgrade may change
     seeds.py            the row of the seed
+    totals.py           finds a loop's total that has followed the world size
     data.py             the rows of the data and of the loader's arguments
     digest.py           the row of a data set's length and split
     samples.py          reduces a few samples to numbers, and compares these
