@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import collections
 import functools
 import io
@@ -78,7 +77,7 @@ def a_deleted_attribute(training):
 
 def an_object_that_holds_the_training(training):
     scheduler = torch.optim.lr_scheduler.ExponentialLR(training.optimizer, 0.9)
-    holder = argparse.Namespace(scheduler=scheduler, optimizer=training.optimizer, model=training.model)
+    holder = types.SimpleNamespace(scheduler=scheduler, optimizer=training.optimizer, model=training.model)
     with raylaunch.State({"holder": holder}) as state:
         for batch in batches_of(state):
             training.step(batch)
