@@ -11,6 +11,7 @@ import copy
 import io
 import itertools
 import math
+import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
@@ -76,6 +77,7 @@ class Steps:
         return map(self._take_step, itertools.repeat(batches))
 
     def _take_step(self, stream: Iterator[Any]) -> _Batches:
+        self._refuse_second_division()
         batches = []
         counts: list[float] = []
         for batch in itertools.islice(stream, self._source.batches_per_step):
@@ -96,6 +98,19 @@ class Steps:
         # A step without any tokens has no loss. All ranks know that, so they can all skip their passes.
         pairs = [(batch, count / mean) for batch, count in zip(batches, counts, strict=True)] if mean else []
         return _Batches(pairs, models=self._models, loop=self._loop)
+
+    def _refuse_second_division(self) -> None:
+        """Refuse Accelerate's accumulation, whose `backward` divides each loss as the weights do (Accelerate 1.15)."""
+        accelerate = sys.modules.get("accelerate.state")
+        divisor = 1 if accelerate is None else accelerate.GradientState().num_steps
+        if divisor != 1:
+            self._loop.messages.refuse_at_first_start(
+                "gradients",
+                f"the Accelerator has gradient_accumulation_steps={divisor}, so its backward divides each loss by that"
+                " number, although the weights of loader.steps() already contain the accumulation. Remove that setting,"
+                " also from the configuration of `accelerate launch`, and pass micro_batch_size to state.loader",
+                harmless_if="the program undoes that division, or doesn't call accelerator.backward",
+            )
 
     def _refuse_empty_training(self) -> None:
         """Count a step without tokens. If there are only such steps, the run would succeed with an untrained model."""

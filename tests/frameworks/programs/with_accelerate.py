@@ -24,13 +24,14 @@ def train(folder: str) -> dict[str, Any]:
     entries = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
     with raylaunch.State(entries, path=f"{folder}/state") as state:
         resumed_from = state.step
-        loader = state.loader(data, global_batch_size=2 * BATCH)
+        loader = state.loader(data, global_batch_size=2 * BATCH, micro_batch_size=BATCH // 2)
         for _ in state.epochs(1):
-            for _, (inputs, targets) in loader:
+            for _, batches in loader.steps():
                 in_step(state.step + 1, folder)
-                outputs = model(inputs.to(accelerator.device))
-                loss = torch.nn.functional.mse_loss(outputs, targets.to(accelerator.device))
-                accelerator.backward(loss)
+                for (inputs, targets), weight in batches:
+                    outputs = model(inputs.to(accelerator.device))
+                    loss = torch.nn.functional.mse_loss(outputs, targets.to(accelerator.device))
+                    accelerator.backward(loss * weight)
                 optimizer.step()
                 optimizer.zero_grad()
                 scheduler.step()
