@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]
 MEANS = ["Mean", "DeclaredMean", "DividedMean", "Auxiliary", "OwnStep", "OwnDividedStep", "mean_function"]
 SUMS = ["Counted", "CountedWithoutSize", "CountedByAccelerator", "CountedInHelper", "DeclaredCounted"]
 PROGRAMS = [
-    *[(kind, {}) for kind in [*MEANS, *SUMS, "counted_function", "DPO"]],
+    *[(kind, {}) for kind in [*MEANS, *SUMS, "AuxiliaryWithLog", "CountedWithoutName", "counted_function", "DPO"]],
     *[pytest.param(kind, {}, marks=pytest.mark.matrix) for kind in ["Trainer", "SFT"]],
     ("Trainer", {"has_auxiliary_loss": True}),
     *[(kind, {"falls_back": True}) for kind in ["Mean", "Auxiliary"]],
@@ -84,3 +84,19 @@ def test_larger_batches_on_fewer_ranks_keep_the_gradient(cluster, kind):
     new_run(cluster, "aa", "resized", kind, leave_at=1)
     result = new_run(cluster, "a", "resized", kind, per_device_train_batch_size=4)
     assert result == pytest.approx(expected, rel=1e-4, abs=1e-6)
+
+
+@pytest.mark.parametrize(("kind", "arguments"), [("Counted", {}), ("OwnStep", {}), ("Mean", {"falls_back": True})])
+def test_an_own_loss_without_the_argument_trains_only_at_its_first_size(cluster, kind, arguments):
+    arguments = {"declares_scale": False, **arguments}
+    cluster.elastic = True
+    with pytest.raises(raylaunch.StateError, match=r"can change.*loss_multiplies_by_world_size"):
+        new_run(cluster, "a", "run", kind, **arguments)
+    cluster.elastic = False
+    new_run(cluster, "a", "run", kind, leave_at=1, **arguments)
+    with pytest.raises(raylaunch.StateError, match=r"now has 2.*loss_multiplies_by_world_size"):
+        new_run(cluster, "aa", "run", kind, **arguments)
+    result = new_run(cluster, "a", "run", kind, **arguments)
+    assert result == pytest.approx(new_run(cluster, "a", "plain", kind, plain=True))
+    if "falls_back" not in arguments:  # The fallback repeats its last steps.
+        assert new_run(cluster, "aa", "run", kind, **arguments) == pytest.approx(result)

@@ -6,7 +6,7 @@ It first tries to train with State (_resume.py), and otherwise uses Trainer's ow
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from typing import Any, Literal
 
 from transformers import TrainerCallback
@@ -41,6 +41,7 @@ def train(
     overhead: float | Literal["every_step", "no_regular_snapshots"] = 0.03,
     hyperparameter_policy: Literal["error", "saved", "program"] = "error",
     check_replicas: bool = True,
+    loss_multiplies_by_world_size: bool | None = None,
     ignore_warnings: Collection[str] = (),
     **options: Any,
 ) -> Any:
@@ -81,6 +82,10 @@ def train(
         hyperparameter_policy: What happens if the optimizer or the schedule differs from the saved training run.
             "error" refuses a difference in a new run. "saved" and "program" choose which values apply. See `State`.
         check_replicas: Pass False if the ranks' copies of the weights may differ by rounding. See `State`.
+        loss_multiplies_by_world_size: Whether your own `compute_loss` or `training_step` multiplies by the world
+            size, as in `total / num_items_in_batch * world_size`. Another world size keeps the gradient's scale only
+            with this fact. With None, a Trainer that has such a method is refused if the size can change or has
+            changed.
         ignore_warnings: The names of the mistakes to accept, such as `["resize"]`. Each refusal gives its name.
         options: Keyword arguments for `trainer.train`, such as `ignore_keys_for_eval`.
 
@@ -103,6 +108,8 @@ def train(
             trainer.save_model()
     """
     _check_world_size(trainer)
+    if not isinstance(loss_multiplies_by_world_size, bool | None):
+        raise StateError(f"{loss_multiplies_by_world_size=}: must be True, False or None")
     if options.get("trial") is not None:
         raise StateError(
             "train() can't resume a trial of a hyperparameter search. Call trainer.train(), without --resume-trainer"
@@ -145,7 +152,12 @@ def train(
     try:
         with adapt_old_trainer(trainer):
             output = _train(
-                trainer, resume_from_checkpoint, suffix=suffix, state_options=state_options, options=options
+                trainer,
+                resume_from_checkpoint,
+                suffix=suffix,
+                state_options=state_options,
+                options=options,
+                loss_multiplies_by_world_size=loss_multiplies_by_world_size,
             )
     except BaseException as error:
         for counted_path in counted_paths:
@@ -158,20 +170,16 @@ def train(
     return output
 
 
-def _train(
-    trainer: Any, requested: Any, *, suffix: str, state_options: Mapping[str, Any], options: Mapping[str, Any]
-) -> Any:
-    """Train with State if possible, and otherwise with the fallback. `suffix` is the `call_suffix` of `output_dir`."""
+def _train(trainer: Any, requested: Any, **arguments: Any) -> Any:
+    """Train with State if possible, and otherwise with the fallback. `train_with_state` describes the arguments."""
     try:
-        return train_with_state(trainer, requested, suffix=suffix, state_options=state_options, options=options)
+        return train_with_state(trainer, requested, **arguments)
     except UnsupportedTrainerError as error:
         # Run the fallback outside this handler, so that this error isn't chained to every later exception.
         reason = str(error)
         overrides = error.overrides
     with override_attributes(trainer, **overrides):
-        return train_with_checkpoints(
-            trainer, requested, reason=reason, suffix=suffix, state_options=state_options, options=options
-        )
+        return train_with_checkpoints(trainer, requested, reason=reason, **arguments)
 
 
 class _EvaluationProgress(TrainerCallback):  # type: ignore[misc]

@@ -90,6 +90,7 @@ def train_with_checkpoints(
     suffix: str,
     state_options: Mapping[str, Any],
     options: Mapping[str, Any],
+    loss_multiplies_by_world_size: bool | None,
 ) -> Any:
     """Train from the newest checkpoint that has an optimizer. `reason` explains why State isn't used."""
     args = trainer.args
@@ -186,7 +187,9 @@ def train_with_checkpoints(
             trainer.add_callback(saver)
             stack.callback(trainer.remove_callback, saver)
         stack.enter_context(override_attributes(args, gradient_accumulation_steps=accumulation, **counts["values"]))
-        stack.enter_context(keep_loss_scale(trainer, initial_layout, ignored=ignored))
+        stack.enter_context(
+            keep_loss_scale(trainer, initial_layout, multiplies_by_size=loss_multiplies_by_world_size, ignored=ignored)
+        )
         if is_from_raylaunch:
             stack.enter_context(override_attributes(args, eval_on_start=False))
         if checkpoint is not None:

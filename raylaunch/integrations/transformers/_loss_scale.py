@@ -8,8 +8,7 @@ each batch computes its loss as in the initial layout, and one factor corrects t
 from __future__ import annotations
 
 import contextlib
-import inspect
-import re
+import functools
 from collections.abc import Collection
 from typing import Any
 
@@ -19,16 +18,26 @@ from raylaunch.integrations._common import refuse_mistake
 from raylaunch.integrations.transformers._data import StepLayout
 from raylaunch.integrations.transformers._support import divides_steps_itself
 
+_UNKNOWN_SCALE = (
+    "the Trainer has its own compute_loss or training_step, whose scale at another size is unknown. If that loss"
+    " multiplies by the world size, as in `total / num_items_in_batch * world_size`, pass"
+    " loss_multiplies_by_world_size=True to train, and otherwise pass False. Or keep a fixed size"
+)
+
 
 def keep_loss_scale(
-    trainer: Any, initial: StepLayout, *, ignored: Collection[str]
+    trainer: Any, initial: StepLayout, *, multiplies_by_size: bool | None, ignored: Collection[str]
 ) -> contextlib.AbstractContextManager[None]:
     """Return a context in which steps have the gradient of the `initial` layout. Adapt the accumulation first.
 
+    Only the program knows `multiplies_by_size`, because no result reveals whether a term contains the size.
+
     Raises:
-        StateError: The run's size can change, and no factor would give that gradient.
+        StateError: The run's size can change, and no known factor would give that gradient.
     """
-    if can_resize() and (obstacle := _find_obstacle(trainer)):
+    is_scale_unknown = multiplies_by_size is None and _has_own_loss(trainer) and not divides_steps_itself(trainer)
+    obstacle = _find_obstacle(trainer) or (_UNKNOWN_SCALE if is_scale_unknown else None)
+    if can_resize() and obstacle:
         refuse_mistake("resize", f"the size of this run can change, but {obstacle}", ignored=ignored)
 
     args = trainer.args
@@ -37,11 +46,19 @@ def keep_loss_scale(
 
     plain_step = trainer.training_step
     factor = initial.accumulation / args.gradient_accumulation_steps
-    shown_size = args.world_size if _reads_real_world_size(trainer) else initial.world_size
+    shown_size = args.world_size if multiplies_by_size else initial.world_size
     # A sum that is divided by the count of items, and multiplied by the size as Trainer does, needs no correction.
     count_factor = factor * (shown_size / args.world_size if args.average_tokens_across_devices else 1)
 
+    @functools.cache
+    def check_first_step() -> None:
+        # This waits for a step, because a complete training may be loaded at any size.
+        if is_scale_unknown and initial.world_size != args.world_size:
+            change = f"the training has begun at a world size of {initial.world_size}, and now has {args.world_size}"
+            refuse_mistake("resize", f"{change}, but {_UNKNOWN_SCALE}", ignored=ignored)
+
     def training_step(model: Any, inputs: Any, *counts: Any, **keywords: Any) -> Any:
+        check_first_step()
         if keywords or not hasattr(trainer, "current_gradient_accumulation_steps"):  # A subclass has its own loop.
             return plain_step(model, inputs, *counts, **keywords)
 
@@ -79,17 +96,7 @@ def _find_obstacle(trainer: Any) -> str | None:
     return None
 
 
-def _reads_real_world_size(trainer: Any) -> bool:
-    """Return whether the program's own loss, or a function that it calls, reads the size. A collective may need it.
-
-    This goes by the names in the code, because no result reveals whether a term has been multiplied by the size.
-    """
+def _has_own_loss(trainer: Any) -> bool:
+    """Return whether the program replaces a method of Transformers or TRL that scales the loss."""
     classes = [cls for cls in type(trainer).__mro__ if not cls.__module__.startswith(("transformers.", "trl."))]
-    namespaces = [vars(owner) for owner in [trainer, *classes]]
-    names = {"compute_loss", "training_step"}
-    for _ in ("the methods", "the functions that they call"):
-        values = [inspect.unwrap(namespace[name]) for namespace in namespaces for name in names & namespace.keys()]
-        functions: list[Any] = [value for value in values if inspect.isfunction(value) or inspect.ismethod(value)]
-        names.update(*(function.__code__.co_names + function.__code__.co_freevars for function in functions))
-        namespaces += [function.__globals__ for function in functions]
-    return any(re.search("world_size|num_processes", name, re.IGNORECASE) for name in names)
+    return any({"compute_loss", "training_step"} & vars(owner).keys() for owner in [trainer, *classes])

@@ -59,7 +59,13 @@ from raylaunch.state._framework import (
 
 
 def train_with_state(
-    trainer: Any, requested: Any, *, suffix: str, state_options: Mapping[str, Any], options: Mapping[str, Any]
+    trainer: Any,
+    requested: Any,
+    *,
+    suffix: str,
+    state_options: Mapping[str, Any],
+    options: Mapping[str, Any],
+    loss_multiplies_by_world_size: bool | None,
 ) -> Any:
     """Train with snapshots, and return the `TrainOutput`.
 
@@ -69,6 +75,7 @@ def train_with_state(
         suffix: The `call_suffix` of `output_dir`, which is empty for the process's first training run there.
         state_options: The keyword arguments for `State`.
         options: The keyword arguments for `trainer.train`.
+        loss_multiplies_by_world_size: The user's argument of `train`.
 
     Raises:
         UnsupportedTrainerError: State doesn't support the Trainer or its loader. Training hasn't started.
@@ -95,7 +102,14 @@ def train_with_state(
 
     with contextlib.ExitStack() as stack:
         stack.enter_context(override_attributes(args, gradient_accumulation_steps=accumulation, **counts["values"]))
-        stack.enter_context(keep_loss_scale(trainer, initial_layout, ignored=state_options["ignore_warnings"]))
+        stack.enter_context(
+            keep_loss_scale(
+                trainer,
+                initial_layout,
+                multiplies_by_size=loss_multiplies_by_world_size,
+                ignored=state_options["ignore_warnings"],
+            )
+        )
         checkpoint_path = None
         if start.progress is not None:
             checkpoint_path = stack.enter_context(_stub_checkpoint(trainer, start.progress))

@@ -43,6 +43,12 @@ class Auxiliary(Trainer):
         return loss + outputs.logits.square().mean()
 
 
+class AuxiliaryWithLog(Auxiliary):
+    def compute_loss(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
+        self.last_line = f"a batch on one of {self.args.world_size} ranks"
+        return super().compute_loss(model, inputs, num_items_in_batch)
+
+
 class Counted(Trainer):
     def compute_loss(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
         return batch_loss(model, inputs, "sum") / num_items_in_batch * dist.get_world_size()
@@ -66,6 +72,11 @@ def share_of_rank(count: Any) -> Any:
 class CountedInHelper(Trainer):
     def compute_loss(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
         return batch_loss(model, inputs, "sum") / share_of_rank(num_items_in_batch)
+
+
+class CountedWithoutName(Trainer):
+    def compute_loss(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
+        return batch_loss(model, inputs, "sum") / num_items_in_batch * dist.group.WORLD.size()
 
 
 class DeclaredCounted(CountedWithoutSize):
@@ -94,6 +105,9 @@ class OwnBatches(Mean):
         return super()._prepare_inputs(inputs)
 
 
+MULTIPLIED_BY_SIZE = ("Counted", "CountedByAccelerator", "CountedInHelper", "CountedWithoutName")
+#: These losses need no `loss_multiplies_by_world_size`.
+STANDARD = ("Trainer", "SFT", "DPO", "mean_function", "counted_function")
 LOSS_FUNCTIONS = {
     "mean_function": lambda outputs, labels, **_: token_loss(outputs, labels),
     "counted_function": lambda outputs, labels, num_items_in_batch: (
@@ -125,6 +139,7 @@ def run(
     kind: str,
     *,
     plain: bool = False,
+    declares_scale: bool = True,
     leave_at: int | None = None,
     falls_back: bool = False,
     has_loss_kwargs: bool = True,
@@ -151,6 +166,8 @@ def run(
     trainer.add_callback(Leave(leave_at))
     if plain:
         trainer.train()
+    elif declares_scale and kind not in STANDARD:
+        train(trainer, loss_multiplies_by_world_size=kind in MULTIPLIED_BY_SIZE)
     else:
         train(trainer)
     logged = [row[key] for row in trainer.state.log_history if "loss" in row for key in ("loss", "grad_norm")]
