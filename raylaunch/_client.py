@@ -210,7 +210,8 @@ class Client:
         Args:
             action: What the program has done. A plain loop announces `OPENED`, `BEGAN` and `COMPLETED`, in this order.
                 After `NEEDS_FIXED_SIZE`, the run keeps its present world size. If `details` has another `world_size`
-                that the run allows, the run ends this generation, and keeps that size instead.
+                that the run allows, the run ends this generation, and keeps that size instead. If that size doesn't
+                become available, the run's error quotes the `reason` in `details`.
             path: The absolute path or URL of the checkpoints. The journal records it, so remove any password.
             details: Keyword arguments that depend on the action. If the state has no path, pass `number` to identify
                 the state: 1 for the first state that the process creates, and so on. With `DIVERGED`, pass

@@ -302,6 +302,8 @@ class SizeHistory:
     failed: set[int] = field(default_factory=set)
     #: The latest generation that has begun because the run gave resources back. `decisions/scaling.py` sets the field.
     shrunk_generation: int = 0
+    #: Why the program needs one size, if it has said so. `decisions/handlers.py` sets the field.
+    reason_for_fixed_size: str = ""
     #: The incident that has ended a resized generation before its first step, until its root cause is known.
     undecided: Incident | None = None
 

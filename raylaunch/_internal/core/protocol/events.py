@@ -414,6 +414,8 @@ class StateUsed(Event):
     name_pattern: str = ""
     #: With NEEDS_FIXED_SIZE, the size that the training needs, or 0 for the size of this generation.
     world_size: int = 0
+    #: With NEEDS_FIXED_SIZE, an explanation for the error of a run that waits for that size in vain.
+    reason: str = ""
 
     def cleanup_directory(self) -> CleanupDirectory:
         return CleanupDirectory(path=self.path, name_pattern=self.name_pattern, missing_levels=self.missing_levels)

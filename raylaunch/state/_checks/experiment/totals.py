@@ -54,7 +54,7 @@ def refuse_unsupported_size(
         return
     messages.warn(problem)
     peers.barrier()  # The first announcement ends the generation, and rank 0 may not have sent its message yet.
-    run_link.announce(StateAction.NEEDS_FIXED_SIZE, world_size=saved_size)
+    run_link.announce(StateAction.NEEDS_FIXED_SIZE, world_size=saved_size, reason=problem)
     peers.barrier()  # Each node's announcement must precede the failure of any rank, which would end the run.
     raise StateError(problem)
 

@@ -62,7 +62,7 @@ def ask_for(scenario, size):
     generation = scenario.generation
     rank = scenario.rank(0)
     for _ in range(2):
-        scenario.send(e.StateUsed, generation, e.StateAction.NEEDS_FIXED_SIZE, world_size=size)
+        scenario.send(e.StateUsed, generation, e.StateAction.NEEDS_FIXED_SIZE, world_size=size, reason="of its total")
     scenario.send(e.WorkerFailed, rank, generation, REFUSAL)
 
 
@@ -102,6 +102,14 @@ def test_a_shrunk_run_waits_for_the_needed_size():
     scenario.join()
     assert nodes_of_ranks(scenario) == "abd"
     assert scenario.succeed().restart_count == 1
+
+
+def test_the_error_of_a_wait_in_vain_says_why_the_run_needs_the_size():
+    scenario = shrunk()
+    ask_for(scenario, 3)
+    scenario.wait(700)
+    assert scenario.coordinator.phase is Phase.DONE
+    assert "needs this size because of its total" in scenario.logged()
 
 
 def test_a_size_that_the_run_does_not_allow_ends_the_run():

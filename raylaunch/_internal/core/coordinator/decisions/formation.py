@@ -550,6 +550,8 @@ def _describe_capacity_timeout(state: CoordinatorState, elapsed: float) -> str:
 
     if state.rendezvous.refusal:
         text += f"; Ray: {state.rendezvous.refusal}"
+    if state.run.sizes.reason_for_fixed_size:
+        text += f"; the run needs this size because {state.run.sizes.reason_for_fixed_size}"
     return text
 
 

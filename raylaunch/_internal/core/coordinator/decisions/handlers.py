@@ -516,6 +516,7 @@ def state_used(state: CoordinatorState, event: events.StateUsed) -> None:
         size = event.world_size or state.generation.world_size
         sizes = state.spec.bounds.sizes
         if state.is_current(event.generation) and len(sizes) > 1 and size in sizes:
+            state.run.sizes.reason_for_fixed_size = event.reason
             scaling.fix_size(state, size)
     else:
         state.run.state_history.record(event)
