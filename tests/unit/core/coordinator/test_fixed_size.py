@@ -109,7 +109,7 @@ def test_the_error_of_a_wait_in_vain_says_why_the_run_needs_the_size():
     ask_for(scenario, 3)
     scenario.wait(700)
     assert scenario.coordinator.phase is Phase.DONE
-    assert "needs this size because of its total" in scenario.logged()
+    assert "needs this size because of its total" in scenario.witness.finish.reason
 
 
 def test_a_size_that_the_run_does_not_allow_ends_the_run():
