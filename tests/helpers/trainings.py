@@ -62,7 +62,8 @@ def train(kind: str, total: int = 8, *, during=lambda *_: None, width: int = 7, 
     for seed in (torch.manual_seed, random.seed, np.random.seed):
         seed(1 + dist.get_rank())
     entries = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "sum": 0}
-    with raylaunch.State(entries, **{"overhead": "every_step", **options}) as state:
+    # Tests raise the total from one generation to the next, also at another size.
+    with raylaunch.State(entries, **{"overhead": "every_step", "ignore_warnings": ["total"], **options}) as state:
         outcome = Outcome(whole(model, optimizer))
         batches = state.loader(range(SAMPLES), global_batch_size=BATCH).endless()
         for step in state.steps(total):

@@ -41,7 +41,7 @@ def train(total, *, unused="nothing", first_update=0, is_wrapped=False, is_pipel
         model = nn.ModuleDict({f"stage{options['pipeline_stage']}": model})
     optimizer = DividedMomentum(model.parameters(), unused=unused, group=group)
     entries = {"model": model, "optimizer": Optimizers(optimizer) if is_wrapped else optimizer}
-    with raylaunch.State(entries, overhead="every_step", **options) as state:
+    with raylaunch.State(entries, overhead="every_step", **{"ignore_warnings": ["total"], **options}) as state:
         first_step = state.step
         for step in state.steps(total):
             if step >= first_update:
@@ -111,7 +111,9 @@ def test_a_buffer_in_a_parameter_group_may_be_uninitialized_and_keeps_its_views(
 def train_with_adam(total, mistake, **options):
     model = make_model()
     optimizer = torch.optim.Adam(model.parameters(), lr=0 if mistake == "rounding in a warm-up" else 1e-3)
-    with raylaunch.State({"model": model, "optimizer": optimizer}, overhead="every_step", **options) as state:
+    with raylaunch.State(
+        {"model": model, "optimizer": optimizer}, overhead="every_step", **{"ignore_warnings": ["total"], **options}
+    ) as state:
         for step in state.steps(total):
             shift = dist.get_rank() if mistake == "unsynchronized" else 0
             model(torch.arange(4.0) - shift).square().sum().backward()

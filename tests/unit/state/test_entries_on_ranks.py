@@ -150,7 +150,9 @@ def test_best_weights_and_an_average_that_only_rank_0_keeps(cluster, tmp_path, a
         model = nn.Linear(1, 1, bias=False)
         average = torch.optim.swa_utils.AveragedModel(model) if dist.get_rank() == 0 else None
         entries = {"model": model, "optimizer": torch.optim.SGD(model.parameters()), "average": average, "best": {}}
-        with raylaunch.State(entries, path=None if agents else tmp_path / "run", overhead="every_step") as state:
+        with raylaunch.State(
+            entries, path=None if agents else tmp_path / "run", overhead="every_step", ignore_warnings=["total"]
+        ) as state:
             for step in state.steps(total):
                 model.weight.data.fill_(step)
                 if average is not None:
@@ -235,7 +237,7 @@ def test_a_run_that_can_outgrow_its_global_batch_is_refused_only_at_its_start(cl
 
 
 def test_per_rank_in_an_elastic_run_is_announced_at_the_start_and_reset_at_a_resize(cluster):
-    def run(total, ignored=("resize",)):
+    def run(total, ignored=("resize", "total")):
         with raylaunch.State({"shared": 0}, per_rank={"own": 0}, ignore_warnings=ignored) as state:
             for _ in state.steps(total):
                 state["shared"] += 1

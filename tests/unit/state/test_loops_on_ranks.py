@@ -187,7 +187,7 @@ def test_generators_that_were_seeded_alike_stay_alike_at_another_size(cluster):
     def draws(total):
         random.seed(0)
         torch.manual_seed(dist.get_rank())
-        with raylaunch.State({}) as state:
+        with raylaunch.State({}, ignore_warnings=["total"]) as state:
             return [(random.random(), torch.rand(1).item()) for _ in state.steps(total)]
 
     ((before,),) = cluster.run("a", draws, 1)

@@ -193,7 +193,7 @@ def test_a_constant_number_of_batches_is_refused_after_a_growth(cluster, tmp_pat
 def test_a_step_may_take_fewer_global_batches_if_they_grow_with_the_world_size(cluster, tmp_path):
     def read(total):
         size = dist.get_world_size()
-        with raylaunch.State({}, path=tmp_path / "run") as state:
+        with raylaunch.State({}, path=tmp_path / "run", ignore_warnings=["total"]) as state:
             batches = state.loader(range(400), global_batch_size=4 * size, shuffle=False).endless()
             return [torch.cat([next(batches) for _ in range(2 // size)]).tolist() for _ in state.steps(total)]
 

@@ -52,7 +52,7 @@ def library_with(dataset_class):
 def read_numbers(total, argument, path):
     loader = StandInLoader(Numbers())
     arguments = {"entries": {}, argument: {"loader": loader}}
-    with library_with(Numbers), raylaunch.State(**arguments, path=path) as state:
+    with library_with(Numbers), raylaunch.State(**arguments, path=path, ignore_warnings=["total"]) as state:
         return [batch.item() for _, batch in zip(state.steps(total), loader, strict=False)]
 
 
