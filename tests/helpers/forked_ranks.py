@@ -222,13 +222,18 @@ def stop_forkserver(server: multiprocessing.forkserver.ForkServer) -> None:
     for child in multiprocessing.active_children():
         child.terminate()
         child.join()
-    pipe = os.readlink(f"/proc/self/fd/{server._forkserver_alive_fd}")
+    kill_holders(server._forkserver_alive_fd)
+    server._stop()
+
+
+def kill_holders(own_descriptor: int, *, spared: int | None = None) -> None:
+    """Kill the other processes that have an end of one of this process's pipes, except for the pid `spared`."""
+    pipe = os.readlink(f"/proc/self/fd/{own_descriptor}")
     for descriptor in glob.glob("/proc/[0-9]*/fd/*"):
         pid = int(descriptor.split("/")[2])
         with contextlib.suppress(OSError):
-            if pid != os.getpid() and os.readlink(descriptor) == pipe:
+            if pid not in (os.getpid(), spared) and os.readlink(descriptor) == pipe:
                 os.kill(pid, signal.SIGKILL)
-    server._stop()
 
 
 @contextlib.contextmanager
@@ -239,7 +244,10 @@ def preloading(*modules: str, **env: str) -> Iterator[None]:
     start_forkserver(server, modules, **env)
     yield
     stop_forkserver(server)
-    multiprocessing.resource_tracker._resource_tracker._stop()
+    # A rank's own forkserver outlives that rank, and the tracker would wait for it.
+    tracker = multiprocessing.resource_tracker._resource_tracker
+    kill_holders(tracker.getfd(), spared=tracker._pid)
+    tracker._stop()
 
 
 def become_a_rank() -> None:
