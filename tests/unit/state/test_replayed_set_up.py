@@ -384,3 +384,21 @@ def test_code_for_step_0_takes_effect_once_if_the_first_step_never_ends(cluster,
         assert result is None or isinstance(result, raylaunch.PlannedExit)
     resumed = cluster.run("ab", scale_once, tmp_path / "run")
     assert resumed == cluster.run("ab", scale_once, tmp_path / "undisturbed")
+
+
+def halve_the_rate_in_each_stage(path, totals, kill_at=None):
+    for total in totals:
+        with raylaunch.State({"rate": 1.0}, path=path, overhead="every_step") as state:
+            state["rate"] *= 0.5
+            state.save()
+            for step in state.steps(total):
+                if step == kill_at:
+                    state._loop._saver.wait_briefly()
+                    os.kill(os.getpid(), signal.SIGKILL)
+    return state["rate"]
+
+
+@pytest.mark.parametrize(("totals", "kill_at"), [([4], 2), ([4, 8], 2), ([4, 8], 6)], ids=str)
+def test_a_restart_does_not_lower_a_saved_rate_again(cluster, tmp_path, totals, kill_at):
+    cluster.run("ab", halve_the_rate_in_each_stage, tmp_path / "run", totals, kill_at)
+    assert cluster.run("ab", halve_the_rate_in_each_stage, tmp_path / "run", totals) == [0.5 ** len(totals)] * 2

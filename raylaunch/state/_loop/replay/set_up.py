@@ -4,7 +4,8 @@ That code runs again after each resume, on the restored entries. So the entries 
 restored, and those that differ at the beginning of the loop are loaded again. A `save` in between keeps the changes.
 
 Code that loads weights and saves them may also run at every start. So a later start's `save` undoes the changes of
-tensors if an earlier start's `save` may have kept such a change.
+tensors if an earlier start's `save` may have kept such a change. A restart's `save` undoes all changes if its own run
+has saved there, so that a failure doesn't lower a rate twice.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from raylaunch.state._loop.replay.entries import EntryBackup, EntryPart, compute
 from raylaunch.state._loop.status import LoopStatus
 from raylaunch.state._run.messages import Messages
 from raylaunch.state._run.peers import PeerGroup
+from raylaunch.state._run.run_link import is_restart
 from raylaunch.state._saving.contents import StateContents
 
 _CODE = "the code between the State and its loop"
@@ -34,6 +36,7 @@ class SetUpReplay:
         status: LoopStatus,
         saved: Structure | None,
         *,
+        stage_id: str,
         contents: StateContents,
         peers: PeerGroup,
         messages: Messages,
@@ -42,7 +45,10 @@ class SetUpReplay:
         self._contents = contents
         self._peers = peers
         self._messages = messages
-        self._may_repeat_save = status.position.has_saved_set_up and "initial_weights" not in messages.ignored
+        self._stage_id = stage_id
+        may_repeat = "initial_weights" not in messages.ignored
+        self._repeats_tensors = may_repeat and status.position.has_saved_set_up
+        self._repeats_all = may_repeat and is_restart() and stage_id in status.position.saved_set_ups
         self._late_names = contents.missing_names()
         #: The main backup, and that of each late entry by its name. There are none unless a loop is resumed.
         self._backups: dict[str, EntryBackup] = {}
@@ -74,7 +80,8 @@ class SetUpReplay:
     def prepare_save(self, *, is_requested: bool) -> None:
         """Keep the changes if the program has called `save`. Undo them before any other checkpoint."""
         changes = self._find_changes()
-        undone = {part.name for part in changes if not is_requested or (part.is_tensors and self._may_repeat_save)}
+        undoes_all = self._repeats_all or not is_requested
+        undone = {part.name for part in changes if undoes_all or (part.is_tensors and self._repeats_tensors)}
         advice = (
             "An earlier start has called state.save() there too, so save() writes the saved values instead. If this"
             ' change happens only once, pass ignore_warnings=["initial_weights"] to State'
@@ -82,9 +89,14 @@ class SetUpReplay:
         self._undo(undone, advice=advice if is_requested else _ADVICE)
 
         kept = {part for part in changes if part.name not in undone}
-        is_first_save = is_requested and self._status.position.loop == NO_LOOP
-        if is_first_save or any(part.is_tensors for part in kept):
-            self._status.position = replace(self._status.position, has_saved_set_up=True)
+        position = self._status.position
+        is_first_save = is_requested and position.loop == NO_LOOP
+        if is_first_save or kept:
+            self._status.position = replace(
+                position,
+                has_saved_set_up=position.has_saved_set_up or is_first_save or any(part.is_tensors for part in kept),
+                saved_set_ups=position.saved_set_ups | {self._stage_id},
+            )
         if kept:
             self._report({part.name for part in kept}, "state.save() makes these changes part of the training")
             self._contents.hyperparameters.postponed_groups.clear()
