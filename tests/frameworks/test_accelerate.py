@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import pytest
 import torch
 from torch.nn.functional import mse_loss
 from torch.utils.data import TensorDataset
 
 import raylaunch
+from raylaunch.state._checks.entries import resizes
 
 pytestmark = pytest.mark.frameworks
 
@@ -64,3 +67,19 @@ def test_accelerates_own_accumulation_is_refused(accelerator_class, monkeypatch,
     with pytest.raises(raylaunch.StateError, match=r"gradient_accumulation_steps=4.*micro_batch_size"):
         train(accelerator, is_endless=is_endless, path=tmp_path)
     assert raylaunch.State.checkpoints(tmp_path) == []
+
+
+@pytest.mark.parametrize(
+    ("sizes", "options", "is_refused"),
+    [([1, 2], {}, True), ([1], {}, False), ([1, 2], {"step_scheduler_with_optimizer": False}, False)],
+)
+def test_an_elastic_run_refuses_a_scheduler_that_advances_for_each_rank(
+    accelerator_class, monkeypatch, sizes, options, is_refused
+):
+    monkeypatch.setattr(resizes, "can_resize", lambda: len(sizes) > 1)
+    optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=2)
+    optimizer, scheduler = accelerator_class(cpu=True, **options).prepare(optimizer, scheduler)
+    refusal = pytest.raises(raylaunch.StateError, match="Leave it out of prepare")
+    with refusal if is_refused else contextlib.nullcontext(), raylaunch.State({"scheduler": scheduler}) as state:
+        assert list(state.steps(1)) == [0]

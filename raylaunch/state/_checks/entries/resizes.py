@@ -1,7 +1,8 @@
-"""Refuses a resize that would lose the state of single ranks: a divided optimizer, or training in `per_rank`."""
+"""Refuses entries that can't be resized: a divided optimizer, training in `per_rank`, and a prepared scheduler."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection, Mapping
 
 import torch
@@ -52,6 +53,21 @@ class ResizeCheck:
                 f" a later run needs it as its fixed size{self._resize_advice}{self._framework_loss}",
                 topic=f"divided {key}",
             )
+
+    def refuse_prepared_schedulers(self, traversal: EntryTraversal) -> None:
+        """Refuse an elastic run with a scheduler that Accelerate steps once for each rank (Accelerate 1.15)."""
+        accelerate = sys.modules.get("accelerate.scheduler")
+        if accelerate is None or not can_resize():
+            return
+        for key, value in traversal.stateful.items():
+            if type(value) is accelerate.AcceleratedScheduler and value.step_with_optimizer and not value.split_batches:
+                self._messages.refuse_at_first_start(
+                    "resize",
+                    f"the scheduler {key} has passed through accelerator.prepare, so it advances once for each rank,"
+                    " and a resize would change the schedule. Leave it out of prepare, and don't multiply its lengths"
+                    " by num_processes. Or give the run a fixed size",
+                    harmless_if="the rate is constant",
+                )
 
     def reject_training_in_per_rank(self, traversal: EntryTraversal) -> None:
         """Raise `StateError` if resetting `per_rank` would discard training. All ranks must call this method."""
