@@ -18,7 +18,7 @@ from raylaunch.state._entries import tree
 from raylaunch.testing._resume.comparison import Comparison, Run
 from raylaunch.testing._resume.rank import Disturbance, Plan, run_script, train_and_record
 from raylaunch.testing._resume.recording import Recording, StepBoundary
-from raylaunch.testing._resume.verdicts import judge_failure, judge_resize, judge_restoration
+from raylaunch.testing._resume.verdicts import judge_constants, judge_failure, judge_resize, judge_restoration
 
 
 def check_resume(
@@ -139,6 +139,7 @@ def check_resume(
     _require_resume(reference, continued, boundary=boundary)
     # At another size, all ranks get the buffers and the plain values of rank 0.
     judge_restoration(replace(comparison, reference=stopped[:1] if is_resized else stopped), continued, event=event)
+    judge_constants(comparison, stopped=stopped, resized=continued, event=event)
     if exact:
         judge_resize(comparison, continued, boundary=boundary, event=event, reseed=lambda: launch(Disturbance.RESEED))
 

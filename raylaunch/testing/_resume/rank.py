@@ -104,7 +104,7 @@ def train_and_record(plan: Plan) -> Recording:
 
     recorder = _Recorder(plan)
     _calls.scratch_directory = plan.scratch_directory
-    _replace_paths(directory=plan.scratch_directory if has_checkpoints else None)
+    _replace_paths(recorder, directory=plan.scratch_directory if has_checkpoints else None)
     _replace_loop(recorder)
     watch_files(protects_before=plan.started_at, on_export=recorder.record_export)
     if recorder.is_resizing:  # The hook runs after the update, because Lightning computes the gradient inside it.
@@ -140,6 +140,15 @@ class _Recorder:
         name = f"export.{file_name}" if count == 1 else f"export.{file_name}#{count}"
         self.recording.results[name] = summarize_parts(name, value, only_tensors=True)
 
+    def record_given(self, entries: object, *, state_index: int) -> None:
+        if self.is_resizing and isinstance(entries, Mapping):
+            self.recording.given[state_index] = {
+                key: summary
+                for name, entry in entries.items()
+                if not objects.is_stateful(entry)
+                for key, summary in summarize_parts(name, entry).items()
+            }
+
     def record_boundary(self, boundary: StepBoundary, values: Mapping[str, object]) -> None:
         self.recording.entries[boundary] = {
             key: summarize(value) for key, value in values.items() if not tree.belongs_to(key, _FRAMEWORK_KEYS)
@@ -159,7 +168,7 @@ def _kill_highest_rank() -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def _replace_paths(*, directory: str | None) -> None:
+def _replace_paths(recorder: _Recorder, *, directory: str | None) -> None:
     """Give each State no path, or its own path in a directory, until this process exits (ADR 22).
 
     The methods of `State` are replaced rather than the class, because the program may have imported the class already.
@@ -183,7 +192,11 @@ def _replace_paths(*, directory: str | None) -> None:
             hyperparameter_policy="error",
             check_replicas=True,
         )
+        recorder.record_given(entries, state_index=State._count)  # noqa: SLF001
         initialize(self, entries, path=next_path(), overhead="every_step", **options)
+        if path is not None:  # The check has removed the path, so `save` is no mistake.
+            messages = self._loop.messages
+            messages.ignored = {*messages.ignored, "save"}
 
     setattr(State, "__init__", initialize_with_other_path)  # noqa: B010 - mypy forbids an assignment to a method
     setattr(State, "peek", staticmethod(lambda path=None: peek(next_path())))  # noqa: ARG005, B010
@@ -203,7 +216,7 @@ def _replace_loop(recorder: _Recorder) -> None:
         def __init__(self, *args: Any, **kwargs: Any) -> None:
             super().__init__(*args, **kwargs)
             self._state_index = next(state_indices)
-            self._messages.closed_topics |= {"path", "save"}  # The check has removed the path on purpose.
+            self._messages.closed_topics |= {"path"}  # The check has removed the path on purpose.
 
         def handle_boundary(self) -> None:
             super().handle_boundary()
@@ -221,7 +234,8 @@ def _replace_loop(recorder: _Recorder) -> None:
             is_complete = position.completed_total is not None
             boundary = StepBoundary(state_index=self._state_index, step=position.step, is_complete=is_complete)
             samples = [(loader.epoch, loader.items) for loader in position.loaders]
-            values = {TOTAL_KEY: self._status.total, SAMPLES_KEY: samples, **self._contents.values()}
+            total = None if "total" in self._messages.ignored else self._status.total  # A budget has another total.
+            values = {TOTAL_KEY: total, SAMPLES_KEY: samples, **self._contents.values()}
             if recorder.is_resizing:
                 tensors = self._contents.traverse_afresh().tensors
                 values |= {key: _whole(tensors[key]) for key in sorted(tensors.keys() & values.keys())}

@@ -48,6 +48,8 @@ class Recording:
     #: The summaries of the values outside the entries, by the name of their source and by their key. The names are
     #: "return", "export.FILE" and "object.CLASS", and each key begins with that name.
     results: dict[str, dict[str, Any]] = field(default_factory=dict)
+    #: The summaries of the entries without a `state_dict` as the program has passed them, by the State's index.
+    given: dict[int, dict[str, Any]] = field(default_factory=dict)
     #: The norm of the gradient of each optimizer's update, by the boundary at which that step has ended.
     gradient_norms: dict[StepBoundary, list[float]] = field(default_factory=dict)
 

@@ -72,6 +72,16 @@ def judge_restoration(comparison: Comparison, continued: Run, *, event: str) -> 
         raise AssertionError(f"{event} hasn't restored the training: {_describe(difference)}")
 
 
+def judge_constants(comparison: Comparison, *, stopped: Run, resized: Run, event: str) -> None:
+    """Require that the restore doesn't replace a value that follows the world size, such as `args.batch_size`."""
+    for key, _, _, expected, actual in comparison.of_constants(stopped, resized):
+        raise AssertionError(
+            f"{event} has replaced {key}, which the program has set to {expected!r}, with the saved {actual!r}. Keep"
+            " the program's arguments, and whatever follows the world size, out of the entries. If the saved value"
+            " should win, add its name to ignore_entries=[...]."
+        )
+
+
 def judge_resize(
     comparison: Comparison, resized: Run, *, boundary: StepBoundary, event: str, reseed: Callable[[], Run]
 ) -> None:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
+import os
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -112,3 +115,27 @@ def test_the_refusals_of_an_elastic_run_apply():
 
     with pytest.raises(raylaunch.RunFailedError, match="per_rank"):
         check_resume(count, num_workers=1, resume_with=2)
+
+
+@dataclasses.dataclass
+class Arguments:
+    batch_size: int
+    seed: str
+
+
+def spend_a_budget(saves_batch_size):
+    batch_size = 4 * dist.get_world_size()
+    args = Arguments(batch_size=batch_size if saves_batch_size else 4, seed=os.urandom(8).hex())
+    with raylaunch.State({"args": args, "samples": 0}, ignore_warnings=["total"]) as state:
+        for _ in state.steps(state.step + (48 - state["samples"]) // batch_size):
+            state["samples"] += batch_size
+
+
+@nightly
+def test_a_budget_of_samples_and_a_drawn_seed_pass():
+    check_resume(spend_a_budget, args=[False], resume_with=1, exact=False)
+
+
+def test_arguments_that_follow_the_size_are_found_in_a_program_that_is_not_exact():
+    with pytest.raises(AssertionError, match=r"replaced args\.batch_size, .* set to 4, with the saved 8"):
+        check_resume(spend_a_budget, args=[True], resume_with=1, exact=False)

@@ -188,3 +188,17 @@ def test_an_entry_that_is_not_restored_is_found_without_exact_steps():
 def test_a_wrong_argument_is_refused(options):
     with pytest.raises(raylaunch.ConfigError, match=next(iter(options))):
         check_resume(play, **options)
+
+
+@pytest.mark.parametrize("exact", [True, pytest.param(False, marks=pytest.mark.nightly)])
+def test_a_program_may_save_above_and_inside_its_loop(tmp_path, exact):
+    def train(path):
+        with raylaunch.State({"rate": 1.0, "sum": 0.0}, path=path) as state:
+            state["rate"] *= 0.5
+            state.save()
+            for _ in state.steps(6):
+                state["sum"] += state["rate"]
+                state.save()
+
+    check_resume(train, args=[tmp_path / "real"], exact=exact)
+    assert not (tmp_path / "real").exists()
