@@ -202,8 +202,10 @@ class PlacementState:
     def record_size(self, bundles: int) -> None:
         self.kept_bundles = max(self.kept_bundles, bundles)
 
-    def record_capacity(self, event: ClusterMeasured) -> None:
-        self.capacity = event
+    def record_capacity(self, event: ClusterMeasured, *, min_units: int) -> None:
+        """Record a measurement. `min_units` exceeds the minimum that the driver knows if the run's size is fixed."""
+        is_too_small = event.bundles is not None and event.bundles < min_units
+        self.capacity = replace(event, enough=False) if is_too_small else event
 
 
 class CoordinatorState:
@@ -276,6 +278,8 @@ class CoordinatorState:
         self.spec = replace(self.spec, num_workers=(size, size), world_sizes=None, timeouts=timeouts)
         self.run.sizes.working.add(size)  # A failure must not make the run give up its only size.
         self.run.sizes.failed.discard(size)
+        if self.placement.capacity is not None:
+            self.placement.record_capacity(self.placement.capacity, min_units=self.spec.bounds.min_units)
 
     def begin_rendezvous(self, *, backoff: float, expected_bundles: int) -> None:
         """Begin a rendezvous that waits at least `backoff` seconds. See also `Rendezvous.expected_bundles`."""

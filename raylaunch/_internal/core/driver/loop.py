@@ -582,6 +582,7 @@ class DriverLoop:
                     blocked=blocked,
                     has_gpus=survey.has_gpus,
                     essential_nodes=survey.essential_nodes,
+                    bundles=survey.bundles,
                 )
             )
 

@@ -246,9 +246,11 @@ class Survey:
     has_gpus: bool = True
     #: See `ClusterMeasured.essential_nodes`.
     essential_nodes: tuple[str, ...] = ()
+    #: How many of the run's bundles would fit on the usable nodes if they were idle.
+    bundles: int | None = None
 
     def has_same_capacity(self, previous: Survey) -> bool:
-        has_same_size = self.nodes == previous.nodes and self.enough == previous.enough
+        has_same_size = (self.nodes, self.bundles, self.enough) == (previous.nodes, previous.bundles, previous.enough)
         has_same_block = self.is_blocked == previous.is_blocked and self.essential_nodes == previous.essential_nodes
         return has_same_size and has_same_block and self.growth == previous.growth
 
@@ -289,6 +291,7 @@ def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset(), used_groups: 
         nodes=len(usable_nodes),
         essential_nodes=tuple(sorted(node for node in capacities if capacities[node] > surplus >= 0)),
         enough=capacity >= spec.bounds.min_units and not is_infeasible,
+        bundles=capacity,
         growth=_cluster_growth(usable_nodes),
         needed=needed_nodes(spec, staying_nodes),
         is_blocked=attainable_capacity < spec.bounds.min_units <= capacity,

@@ -293,6 +293,8 @@ class ClusterMeasured(Event):
     has_gpus: bool = True
     #: The ids of the nodes without which the minimum size wouldn't fit.
     essential_nodes: tuple[str, ...] = ()
+    #: How many bundles would fit on these nodes, if known. The other fields refer to the minimum that the user has set.
+    bundles: int | None = None
 
 
 @dataclass(kw_only=True)

@@ -112,6 +112,19 @@ def test_the_error_of_a_wait_in_vain_says_why_the_run_needs_the_size():
     assert "needs this size because of its total" in scenario.witness.finish.reason
 
 
+@pytest.mark.parametrize("is_measured_first", [True, False])
+@pytest.mark.parametrize(("bundles", "phase"), [(2, Phase.DONE), (3, Phase.RENDEZVOUS)])
+def test_only_a_cluster_that_could_hold_the_needed_size_is_awaited_without_a_limit(is_measured_first, bundles, phase):
+    scenario = shrunk()
+    if not is_measured_first:
+        ask_for(scenario, 3)
+    scenario.send(e.ClusterMeasured, nodes=bundles, enough=True, growth=e.Growth.BY_HAND, bundles=bundles)
+    if is_measured_first:
+        ask_for(scenario, 3)
+    scenario.wait(700)
+    assert scenario.coordinator.phase is phase
+
+
 def test_a_size_that_the_run_does_not_allow_ends_the_run():
     scenario = shrunk()
     ask_for(scenario, 9)

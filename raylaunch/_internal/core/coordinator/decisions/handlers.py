@@ -127,7 +127,7 @@ def cluster_measured(state: CoordinatorState, event: events.ClusterMeasured) -> 
     """Record the cluster's size. If the cluster turns out to be too small, the rendezvous logs this immediately."""
     previous_capacity = state.placement.capacity
     seemed_large_enough = previous_capacity is None or previous_capacity.enough
-    state.placement.record_capacity(event)
+    state.placement.record_capacity(event, min_units=state.spec.bounds.min_units)
     if state.phase is Phase.RENDEZVOUS and seemed_large_enough and not event.enough:
         state.rendezvous.remind_now(state.now)
 
