@@ -1,4 +1,4 @@
-"""`check_resume`, which rehearses a failure or a resize, and compares the result with that of an undisturbed run.
+"""Implements `check_resume`, which compares a run through a failure or a resize with an undisturbed run.
 
 These modules run in the test's process:
 

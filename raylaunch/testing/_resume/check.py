@@ -35,12 +35,12 @@ def check_resume(
     atol: float = 1e-7,
     **options: Any,
 ) -> None:
-    """Check that a failure doesn't change the result of a function or script that trains with `raylaunch.State`.
+    """Check that a training with `raylaunch.State` has the same result with and without a failure.
 
     The program runs once without a failure and once with a killed rank. The check compares the State's entries after
     each step, the return value, the tensors that `torch.save` and safetensors export, and the live objects that have a
-    `state_dict` and are in no entry. If anything differs, a third run shows what differs even without a failure.
-    Outside the entries, such a value is accepted, as a duration is. Use a small model and few steps.
+    `state_dict` and are in no entry. After a difference, a third run finds the values that vary even without a
+    failure, such as a duration. The check accepts such values outside the entries. Use a small model and few steps.
 
     The check avoids the files of your real training runs. The State's `path` is neither read nor written. With the
     integrations, Transformers and Lightning write their checkpoints to a temporary directory. `torch.save`,

@@ -60,12 +60,16 @@ class Comparison:
     def of_constants(self, stopped: Run, resized: Run) -> Iterator[Difference]:
         """Yield the entries that the loop leaves alone, and that the program computes from the world size."""
         end = max(stopped[0].entries)
-        first, second, other = (run[0].given.get(end.state_index, {}) for run in (self.reference, stopped, resized))
+        reference_values = self.reference[0].given.get(end.state_index, {})
+        stopped_values = stopped[0].given.get(end.state_index, {})
+        resized_values = resized[0].given.get(end.state_index, {})
         for key, saved in stopped[0].entries[end].items():
             # A drawn seed already differs between two starts of one size.
-            is_constant = key in first and self._is_close([first[key], second.get(key)], [saved, saved])
-            if is_constant and self._differs(key, saved, other.get(key, saved)):
-                yield Difference(key, 0, end.step, expected=other[key], actual=saved)
+            is_constant = key in reference_values and all(
+                self._is_close(values.get(key), saved) for values in (reference_values, stopped_values)
+            )
+            if is_constant and self._differs(key, saved, resized_values.get(key, saved)):
+                yield Difference(key, 0, end.step, expected=resized_values[key], actual=saved)
 
     def _differs(self, key: str, first: Any, second: Any) -> bool:
         return not self._is_close(first, second) and not tree.belongs_to(key, self.ignored)

@@ -94,7 +94,7 @@ def train_and_record(plan: Plan) -> Recording:
     vars(context).update(_world_sizes=plan.world_sizes)
     has_checkpoints = plan.disturbance in (Disturbance.STOP, Disturbance.CONTINUE)
     if has_checkpoints:
-        # The two runs stand for one run. Its second part must be a restart, because a new run has other rules.
+        # State treats a new run and a restart differently. So both runs get one id, and the second run restarts once.
         vars(context).update(run_id=os.path.basename(plan.scratch_directory))
         if plan.disturbance is Disturbance.CONTINUE and context.restart_count == 0:
             _kill_highest_rank()
@@ -216,7 +216,7 @@ def _replace_loop(recorder: _Recorder) -> None:
         def __init__(self, *args: Any, **kwargs: Any) -> None:
             super().__init__(*args, **kwargs)
             self._state_index = next(state_indices)
-            self._messages.closed_topics |= {"path"}  # The check has removed the path on purpose.
+            self._messages.closed_topics.add("path")  # The check has removed the path on purpose.
 
         def handle_boundary(self) -> None:
             super().handle_boundary()

@@ -126,7 +126,9 @@ def _cut_off(*, kept_descriptor: int) -> None:
         start, end = (int(address, 16) for address in addresses.split(b"-"))
         if permissions == b"rw-s" and b"/dev/shm/sem." in line:  # A private lock still works, such as that of tqdm.
             contents = ctypes.string_at(start, end - start)
-            _call(libc.mmap, start, end - start, mmap.PROT_READ | mmap.PROT_WRITE, _PRIVATE_IN_PLACE, -1, 0)
+            protection = mmap.PROT_READ | mmap.PROT_WRITE
+            descriptor, offset = -1, 0  # The mapping has no file.
+            _call(libc.mmap, start, end - start, protection, _PRIVATE_IN_PLACE, descriptor, offset)
             ctypes.memmove(start, contents, len(contents))
         elif permissions == b"rw-s":
             _call(libc.mprotect, start, end - start, mmap.PROT_READ)
