@@ -40,7 +40,10 @@ def serve(folder: Path) -> None:
         with open(f"{folder}/samples/{index}.json") as file:
             json.load(file)
 
-    functions = dict(zip(TASKS, (load, lambda _: copy.deepcopy(SAMPLE)), strict=True))
+    def copy_sample(index: int) -> None:
+        copy.deepcopy(SAMPLE)
+
+    functions = dict(zip(TASKS, (load, copy_sample), strict=True))
     with Client(str(folder / "turns")) as link:
         while task := link.recv():
             started_at = time.thread_time()
