@@ -2,7 +2,7 @@
 
 GitHub shows the same files, so they use ordinary links. This module converts them for Sphinx: the lists of links in
 `index.md` and `decisions.md` become the site's navigation, links out of `docs/` become downloads,
-and `reference/status.md` gets the gauges.
+the links of `reference/api.rst` lead to the site's pages, and `reference/status.md` gets the gauges.
 """
 # ruff: noqa: INP001 - Sphinx runs it
 
@@ -66,6 +66,8 @@ def prepare(_app: Sphinx, page: str, source: list[str]) -> None:
         text = re.sub(r"^(#+ (.*)\n)((?:(?!#).*\n)+)", _with_toctree, text, flags=re.MULTILINE)
     if page == "reference/status":
         text += _table_of_gauges()
+    if page == "reference/api":  # Sphinx checks that the page of a `:doc:` exists, but allows no anchor.
+        text = re.sub(r"`([^`<]+) <([\w./-]+)\.md(?:#[\w-]+)?>`__", r":doc:`\1 <\2>`", text)
     up = "../" * (page.count("/") + 1)
     text = text.replace(f"]({up}ARCHITECTURE.md", f"]({up[3:]}explanation/architecture.md")
     source[0] = text.replace(f"]({up}", f"](path:{up}")
