@@ -47,3 +47,12 @@ def test_a_shrink_waits_for_a_replacement(changing_nodes, start, tmp_path, caplo
     assert list(result) == [[2] * (BUDGET // 2)] * 2
     assert result.restart_count == 1
     assert "budget of samples" in caplog.text
+
+
+def test_a_shrink_without_a_replacement_ends_with_both_totals(changing_nodes, start, tmp_path):
+    options = {"resources_per_worker": {"CPU": 2}, "spares": 0, "timeouts": raylaunch.Timeouts(placement=20)}
+    run = start(train, args=(tmp_path,), num_workers=(1, 2), **options)
+    run.wait_until((tmp_path / "second half").exists, "the second half")
+    changing_nodes.kill_node(changing_nodes.nodes[1])
+    with pytest.raises(raylaunch.RunFailedError, match=f"the total {BUDGET} at .* the total {BUDGET // 2} at"):
+        run.result()

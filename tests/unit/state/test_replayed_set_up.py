@@ -273,6 +273,26 @@ def test_a_pause_above_the_loop_keeps_no_change(tmp_path):
     assert_equal(train(tmp_path / "paused", load), train(tmp_path / "undisturbed", load))
 
 
+@pytest.mark.parametrize("last", [load, in_turn(load, save)])
+def test_an_earlier_job_that_deletes_the_loaded_checkpoint_is_named(tmp_path, last):
+    first = in_turn(load, save)
+
+    def let_the_earlier_job_save(job):
+        pause(tmp_path / "run", first, pause_at=2, keep=1)
+
+    pause(tmp_path / "run", first, keep=1)
+    with pytest.raises(raylaunch.CheckpointError, match=r"has been deleted since it was loaded.*An earlier job"):
+        train(tmp_path / "run", in_turn(let_the_earlier_job_save, last))
+    assert_equal(train(tmp_path / "run", first), train(tmp_path / "undisturbed", first))
+
+
+def test_changed_weights_are_read_from_s3_again(tmp_path, bucket, monkeypatch):
+    for name, value in bucket.env.items():
+        monkeypatch.setenv(name, value)
+    pause(bucket.path, load)
+    assert_equal(train(bucket.path, load), train(tmp_path, load))
+
+
 def test_an_average_may_be_swapped_in_above_a_loop_that_only_loads(tmp_path):
     trained = train(tmp_path)
     swapped = train(tmp_path, lambda job: job.model.load_state_dict(job.average.state_dict()), total=0)
@@ -384,6 +404,26 @@ def test_code_for_step_0_takes_effect_once_if_the_first_step_never_ends(cluster,
         assert result is None or isinstance(result, raylaunch.PlannedExit)
     resumed = cluster.run("ab", scale_once, tmp_path / "run")
     assert resumed == cluster.run("ab", scale_once, tmp_path / "undisturbed")
+
+
+def scale_and_save(path, is_killed):
+    become_a_rank()
+    weights = torch.ones(1)
+    with raylaunch.State({"weights": weights}, path=path) as state:
+        weights *= 0.5
+        state.save()
+        for _ in state.steps(3):
+            if is_killed:
+                state._loop._saver.wait_briefly()
+                os.kill(os.getpid(), signal.SIGKILL)
+            weights += 1
+    return weights.item()
+
+
+def test_a_saved_change_takes_effect_once_if_the_nodes_are_lost_in_the_first_step(cluster, tmp_path):
+    cluster.run("ab", scale_and_save, tmp_path / "run", True)
+    cluster.lose("ab")
+    assert cluster.run("cd", scale_and_save, tmp_path / "run", False) == [3.5] * 2
 
 
 def halve_the_rate_in_each_stage(path, totals, kill_at=None):
