@@ -20,6 +20,7 @@ from torch.distributed.tensor import DTensor
 
 import raylaunch
 from benchmarks.programs.model import BLOCK_SIZE, GPT, load_blocks
+from raylaunch.state._saving import pages
 
 #: The seconds between two checkpoints. The interval is short, so that each outage of the storage makes a save fail.
 SAVE_INTERVAL_SECONDS = 2.0
@@ -86,6 +87,7 @@ def train(files: Files, last_step: int | None = None) -> tuple[int, dict[str, to
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.9999)
     torch.manual_seed(context.rank)
 
+    pages.MAX_UNREADY_BYTES = 0  # The faults must also meet the preparation of memory, as with a large state.
     entries = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
     files.loading_notice.touch()
     with raylaunch.State(

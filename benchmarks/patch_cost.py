@@ -40,7 +40,7 @@ def serve(folder: Path) -> None:
         with open(f"{folder}/samples/{index}.json") as file:
             json.load(file)
 
-    def copy_sample(index: int) -> None:
+    def copy_sample(_index: int) -> None:
         copy.deepcopy(SAMPLE)
 
     functions = dict(zip(TASKS, (load, copy_sample), strict=True))

@@ -7,7 +7,9 @@ Each file uses only the files below it. The objects form no reference cycle, so 
     checkpointer.py  writes checkpoints in a thread, and chooses their kinds
     snapshotter.py   takes snapshots, and holds their votes in a thread
     capturer.py      captures and checks the state for both kinds of save
+    staging.py       holds the copy from which a checkpoint is written
     job.py           runs a function in a thread
+    pages.py         maps and unmaps large copies without blocking the training
     schedule.py      lets the ranks agree on what their clocks say
     due.py           decides, purely, whether a snapshot or a checkpoint is due at a step
     pacing.py        computes the interval between snapshots, and between the checkpoints of the integrations' fallback

@@ -1,13 +1,15 @@
 """Writes the checkpoints of a `State` in a background thread, one at a time, when `saver.py` asks for them.
 
 The thread has its own copy of the tensors and its own process group, so snapshots continue while a slow checkpoint is
-being written. If there isn't enough memory for that copy, training waits for the checkpoint.
+being written. If there isn't enough memory for that copy, training waits for the checkpoint. A large regular
+checkpoint that has no snapshot to copy from is postponed once, while the thread prepares that memory.
 
 No later checkpoint makes up for a permanent one, or for the last one of a generation, so an outage repeats these.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import time
 from collections.abc import Callable
@@ -23,22 +25,21 @@ from raylaunch.state._entries.tensors import Chunk
 from raylaunch.state._format import Position
 from raylaunch.state._run.messages import Messages
 from raylaunch.state._run.run_link import is_new_run
+from raylaunch.state._saving import pages
 from raylaunch.state._saving.capturer import Capturer
 from raylaunch.state._saving.contents import StateContents
 from raylaunch.state._saving.job import BackgroundJob
 from raylaunch.state._saving.retention import Kind
 from raylaunch.state._saving.schedule import Schedule
-from raylaunch.state._saving.snapshots.forks import allocate_uninherited
-from raylaunch.state._saving.snapshots.memory import NoMemoryError, SnapshotStore, require_memory
+from raylaunch.state._saving.snapshots.memory import NoMemoryError, SnapshotStore
 from raylaunch.state._saving.snapshotter import CopiedState, Snapshotter
+from raylaunch.state._saving.staging import DeferredCopy, StagingMemory, staging_size
 
 if TYPE_CHECKING:
     from raylaunch.state._saving.checkpoints.storage import CheckpointStore
 
 #: The pause before a checkpoint that has failed in an outage is written again, in seconds.
 REPEAT_SECONDS = 2.0
-#: A checkpoint's tensor, and its source in a snapshot.
-_DeferredCopy = tuple[torch.Tensor, torch.Tensor]
 
 
 class Checkpointer:
@@ -88,6 +89,10 @@ class Checkpointer:
         self.background_step: int | None = None
         #: The step of a finished training, once for each `save(keep=True)` that earlier runs have made below its loop.
         self._repeated_steps: list[int] = []
+        #: Whether the next checkpoint has been postponed already. All ranks have the same value.
+        self._is_postponed = False
+        #: The memory that the thread has prepared for that checkpoint, if the node has had enough.
+        self._prepared: StagingMemory | None = None
 
     def request(self, kind: Kind) -> None:
         """Set the kind of the next checkpoint. Of several requests, the kind that lasts longest applies."""
@@ -115,10 +120,37 @@ class Checkpointer:
         """Set the time of the next regular checkpoint. `age` is the time since the last one."""
         self._schedule.checkpoint_at = time.monotonic() - age + self.interval
 
-    def begin_with_copy(self, step: int, position: Position, copied: CopiedState | None) -> None:
+    def begin_with_copy(
+        self, step: int, position: Position, copied: CopiedState | None, *, may_postpone: bool = False
+    ) -> None:
         """Begin a checkpoint during which training may continue. `copied` is the snapshot of this step, if any."""
+        assert self.store is not None
         capture, copies = copied or CopiedState(self._capturer.capture(step, position), [])
+        if may_postpone and copied is None and not self._is_postponed:
+            size = staging_size(self._own_chunks(capture))
+            if self.store.peers.is_true_on_any_rank(size > pages.MAX_UNREADY_BYTES):
+                self._is_postponed = True
+                self._schedule.checkpoint_at = time.monotonic()
+                self.writer.start_preparation(functools.partial(self._prepare, size))
+                return
         self._begin(capture, position, copies=copies)
+
+    def _own_chunks(self, capture: CapturedState) -> list[Chunk]:
+        assert self.store is not None
+        return [*capture.rank_local, *capture.checkpoint_share(self._writer_index, self.store.peers.size)]
+
+    def _prepare(self, size: int, should_stop: Callable[[], bool]) -> None:
+        """Fault in the memory for the next checkpoint's copy. This runs in a background thread."""
+        with contextlib.suppress(NoMemoryError):  # The checkpoint then tries again.
+            self._prepared = StagingMemory(size, local_world_size=self._local_world_size)
+            pages.fault_in(self._prepared.bytes[:size], should_stop)
+
+    def _take_memory(self, size: int) -> StagingMemory:
+        """Return the prepared memory, or new memory if the state has outgrown it."""
+        if self._prepared is not None and len(self._prepared.bytes) >= size:
+            return self._prepared
+        self._prepared = None
+        return StagingMemory(size, local_world_size=self._local_world_size)
 
     def begin_without_copy(self, capture: CapturedState, position: Position, *, is_last: bool) -> None:
         """Wait for the pending checkpoint. Then begin a checkpoint of the live tensors, unless that exists already.
@@ -138,16 +170,17 @@ class Checkpointer:
         if self._contents.has_stepped:  # Before the first step, the ranks may not have synchronized their weights.
             self._capturer.check_tensors(capture)
 
-        chunks = [*capture.rank_local, *capture.checkpoint_share(self._writer_index, self.store.peers.size)]
-        deferred_copies: list[_DeferredCopy] = []
+        chunks = self._own_chunks(capture)
+        deferred_copies: list[DeferredCopy] = []
         lacks_memory = False
         if copies is not None:
             try:
-                require_memory(sum(chunk.tensor.nbytes for chunk in chunks) * self._local_world_size)
-                chunks, deferred_copies = _copy_to_host(chunks, snapshot=copies)
+                chunks, deferred_copies = self._take_memory(staging_size(chunks)).copy(chunks, snapshot=copies)
                 capture = capture.without_tensors()
             except NoMemoryError:
                 lacks_memory = True
+        self._is_postponed = False
+        self._prepared = None
 
         # A finished program may run again and again, and save after its skipped loop. That must not fill the disk.
         last = self.position
@@ -188,7 +221,7 @@ class Checkpointer:
         completes: bool,
         is_last: bool,
         is_finite: bool,
-        deferred_copies: list[_DeferredCopy],
+        deferred_copies: list[DeferredCopy],
         disabled_snapshot_store: SnapshotStore | None,
     ) -> None:
         """Write a checkpoint, and then free the snapshots of a disabled store. This runs in a background thread."""
@@ -261,19 +294,3 @@ class Checkpointer:
             if not self._contents.is_driven and (must_succeed or isinstance(error, NotFiniteError)):
                 raise
             self._messages.warn(f"a checkpoint has failed: {error}. {self._meter.describe_saved_steps()}")
-
-
-def _copy_to_host(chunks: list[Chunk], *, snapshot: list[Chunk]) -> tuple[list[Chunk], list[_DeferredCopy]]:
-    """Return new chunks in CPU memory. Those that are in the snapshot stay empty until the deferred copies are made."""
-    sources = {(chunk.leaf.key, chunk.offsets): chunk.tensor for chunk in snapshot}
-    new_chunks = []
-    deferred_copies = []
-    for chunk in chunks:
-        source = sources.get((chunk.leaf.key, chunk.offsets))
-        target = allocate_uninherited(chunk)
-        if source is None:
-            target.copy_(chunk.tensor)
-        else:
-            deferred_copies.append((target, source))
-        new_chunks.append(chunk._replace(tensor=target))
-    return new_chunks, deferred_copies

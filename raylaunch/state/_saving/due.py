@@ -73,5 +73,10 @@ def depends_on_mirrors(poll: Poll, situation: Situation) -> bool:
     return _wants_checkpoint(poll, situation) or not poll.snapshot_is_too_early
 
 
+def may_postpone_checkpoint(poll: Poll, situation: Situation) -> bool:
+    """Return whether a due checkpoint that has no snapshot to copy from may wait until its memory is prepared."""
+    return not (situation.saves_every_step or situation.needs_checkpoint or poll.checkpoint_is_overdue)
+
+
 def _wants_checkpoint(poll: Poll, situation: Situation) -> bool:
     return situation.has_storage and (poll.checkpoint_is_due or situation.needs_checkpoint) and not poll.is_writing

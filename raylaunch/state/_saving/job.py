@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import functools
+import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import ParamSpec
 
 import torch
 
+from raylaunch._deadlines import Deadline
+
 P = ParamSpec("P")
+#: A save waits at most this long for its memory, in seconds. That suffices for about 80 GB on each rank.
+PREPARATION_SECONDS = 60.0
 
 
 class BackgroundJob:
@@ -18,6 +23,8 @@ class BackgroundJob:
     def __init__(self) -> None:
         #: The outcome of the last function, until `take` is called.
         self.future: Future[None] | None = None
+        #: Whoever waits for the function sets this event, which ends a preparation.
+        self.is_awaited = threading.Event()
         self._select_gpu = None
         if torch.cuda.is_initialized():  # Threads default to GPU 0.
             self._select_gpu = functools.partial(torch.cuda.set_device, torch.cuda.current_device())
@@ -28,11 +35,18 @@ class BackgroundJob:
         self.future = executor.submit(function, *args, **kwargs)
         executor.shutdown(wait=False)
 
+    def start_preparation(self, prepare: Callable[[Callable[[], bool]], None]) -> None:
+        """Start work that may be left unfinished. The argument of `prepare` returns whether it should stop."""
+        self.is_awaited.clear()
+        deadline = Deadline(PREPARATION_SECONDS)
+        self.start(prepare, lambda: self.is_awaited.is_set() or deadline.has_passed)
+
     def is_running(self) -> bool:
         return self.future is not None and not self.future.done()
 
     def take(self) -> Future[None] | None:
         """Return the future and forget it, so that its error is reported only once."""
+        self.is_awaited.set()
         future = self.future
         self.future = None
         return future

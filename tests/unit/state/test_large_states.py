@@ -28,7 +28,7 @@ from raylaunch._internal.plugins.snapshots.agent import SnapshotHolder
 from raylaunch.state._data.permutation import index_blocks
 from raylaunch.state._entries import captured
 from raylaunch.state._format import DataOrder
-from raylaunch.state._saving import checkpointer
+from raylaunch.state._saving import checkpointer, staging
 from raylaunch.state._saving.candidates import shard_part_indices
 from raylaunch.state._saving.snapshots import memory, parts, reader
 from tests.helpers.forked_ranks import become_a_rank
@@ -162,11 +162,11 @@ def test_small_replicated_tensors_are_not_spread_over_the_files_of_all_ranks(clu
 
 def count_with_checkpoints(path, total, *, before_copy=lambda: None):
     """Add 1 to each element in each step. Return the first step, and the ratio of deferred to all copied bytes."""
-    copy_to_host, write = checkpointer._copy_to_host, checkpointer.Checkpointer._write
+    copy_to_host, write = staging.StagingMemory.copy, checkpointer.Checkpointer._write
     deferred_shares = []
 
-    def observe_copy(chunks, *, snapshot):
-        new_chunks, deferred = copy_to_host(chunks, snapshot=snapshot)
+    def observe_copy(host, chunks, *, snapshot):
+        new_chunks, deferred = copy_to_host(host, chunks, snapshot=snapshot)
         deferred_shares.append(sum(target.nbytes for target, _ in deferred) / sum(c.tensor.nbytes for c in chunks))
         return new_chunks, deferred
 
@@ -174,7 +174,7 @@ def count_with_checkpoints(path, total, *, before_copy=lambda: None):
         before_copy()
         write(*arguments, **keywords)
 
-    checkpointer._copy_to_host, checkpointer.Checkpointer._write = observe_copy, delayed_write
+    staging.StagingMemory.copy, checkpointer.Checkpointer._write = observe_copy, delayed_write
     captured.BYTES_PER_WRITER = 1
     tensors = [torch.zeros(1000) for _ in range(8)]
     own = torch.zeros(1000) + dist.get_rank()

@@ -13,7 +13,7 @@ import torch.distributed as dist
 import raylaunch
 from raylaunch._client import wait_until
 from raylaunch.state._run.peers import PeerGroup
-from raylaunch.state._saving import checkpointer, pacing, restorer, schedule, snapshotter
+from raylaunch.state._saving import checkpointer, pacing, restorer, schedule, snapshotter, staging
 from raylaunch.state._saving.snapshots import memory
 from tests.helpers.trainings import die
 
@@ -79,7 +79,7 @@ def train_on_a_slow_network(mirror_seconds, *, last_step=None, **options):
     clock = types.SimpleNamespace(monotonic=lambda: now, time=lambda: now)
     restorer.time = snapshotter.time = checkpointer.time = schedule.time = pacing.time = memory.time = clock
     receive = PeerGroup.receive
-    copy_to_host = checkpointer._copy_to_host
+    copy_to_host = staging.StagingMemory.copy
 
     def slow_receive(peers, tensor, rank, tag=0):
         nonlocal mirror_ends_at
@@ -89,9 +89,9 @@ def train_on_a_slow_network(mirror_seconds, *, last_step=None, **options):
             wait_until(lambda: now >= mirror_ends_at)
         return receive(peers, tensor, rank, tag)
 
-    def observe_copy(chunks, *, snapshot):
+    def observe_copy(host, chunks, *, snapshot):
         checkpoints[state.step] = bool(snapshot)
-        return copy_to_host(chunks, snapshot=snapshot)
+        return copy_to_host(host, chunks, snapshot=snapshot)
 
     def threads_are_idle():
         saver = state._loop._saver
@@ -99,7 +99,7 @@ def train_on_a_slow_network(mirror_seconds, *, last_step=None, **options):
         return not is_voting and not saver.checkpointer.writer.is_running()
 
     PeerGroup.receive = slow_receive
-    checkpointer._copy_to_host = observe_copy
+    staging.StagingMemory.copy = observe_copy
     state = raylaunch.State({}, per_rank={"count": torch.zeros(1)}, **options)
     steps = state.steps(99)
     for step in itertools.islice(steps, 60):

@@ -1,8 +1,8 @@
-"""Keeps the forked children of a rank, such as the workers of a DataLoader, from holding copies of the state.
+"""Keeps the forked children of a rank, such as the workers of a DataLoader, from holding snapshots.
 
 A child inherits its parent's memory, and keeps that memory allocated after the parent has freed it. A loader's workers
-may live for the whole generation. They would hold the first snapshot, which is replaced when the optimizer creates its
-state, and the tensors of a checkpoint that was being written when the workers started.
+may live for the whole generation. They would hold the loaded snapshot, or the first snapshot, which is replaced when
+the optimizer creates its state.
 """
 
 from __future__ import annotations
@@ -14,27 +14,12 @@ import mmap
 import os
 from pathlib import Path
 
-import torch
-
-from raylaunch.state._entries.tensors import Chunk
-
 #: The label of the memfds of snapshot parts, which distinguishes them from the files of other libraries.
 PART_LABEL = "raylaunch-snapshot"
 _PATH_IN_PROC = f"/memfd:{PART_LABEL} (deleted)"
 # Python's `mmap` module lacks these constants of Linux.
 _PROT_NONE = 0
 _MAP_FIXED = 0x10
-_MADV_WIPEONFORK = 18
-
-
-def allocate_uninherited(chunk: Chunk) -> torch.Tensor:
-    """Return a CPU tensor into which a chunk can be copied. Unless the tensor is tiny, a forked child sees zeros."""
-    if chunk.tensor.nbytes < mmap.PAGESIZE:
-        return torch.empty_like(chunk.tensor, device="cpu")
-    memory = mmap.mmap(-1, chunk.tensor.nbytes, flags=mmap.MAP_PRIVATE)
-    with contextlib.suppress(OSError):  # The option needs Linux 4.14.
-        memory.madvise(_MADV_WIPEONFORK)
-    return torch.frombuffer(memory, dtype=chunk.leaf.dtype).as_strided(chunk.tensor.shape, chunk.leaf.strides)
 
 
 @functools.cache
