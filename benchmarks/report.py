@@ -27,11 +27,11 @@ SECTIONS = {
 #: The rows of the table in the project's README: a title, a scenario and a figure. It shows `unshared`, because that is
 #: the slower kind of script: `lora`, whose ranks share all imports, is the best case.
 OVERVIEW = (
-    ("A script's launch, s", "unshared", "launch"),
-    ("The memory of all its processes, GB", "unshared", "memory"),
-    ("The launch of the function above, s", "spawn", "launch"),
-    ("A script's recovery from a killed rank, s", "unshared", "kill"),
-    ("A function's recovery from a killed rank, s", "lora-function", "kill"),
+    ("A script's launch", "unshared", "launch"),
+    ("The memory of all its processes", "unshared", "memory"),
+    ("The launch of the function above", "spawn", "launch"),
+    ("A script's recovery from a killed rank", "unshared", "kill"),
+    ("A function's recovery from a killed rank", "lora-function", "kill"),
 )
 
 
@@ -98,19 +98,19 @@ def section(results: dict[str, Result], names: tuple[str, ...]) -> Iterator[str]
 
 
 def overview(results: dict[str, Result]) -> Iterator[str]:
-    yield f"| | {OURS} | Peer | Ratio |"
-    yield "|---|---|---|---|"
+    yield f"| | Peer | {OURS} ÷ peer |"
+    yield "|---|---|---|"
     for title, name, figure in OVERVIEW:
-        ours, theirs, ratio = compare(results, name, figure, with_range=False)
-        yield f"| {title} | {ours} | {SCENARIOS[name].peer}: {theirs} | {ratio} |"
+        _ours, _theirs, ratio = compare(results, name, figure)
+        yield f"| {title} | {SCENARIOS[name].peer} | {ratio} |"
 
 
 def row(results: dict[str, Result], name: str, figure: str) -> str:
-    cells = compare(results, name, figure, with_range=True)
+    cells = compare(results, name, figure)
     return f"| {SCENARIOS[name].figures[figure]} | {' | '.join(cells)} |"
 
 
-def compare(results: dict[str, Result], name: str, figure: str, *, with_range: bool) -> list[str]:
+def compare(results: dict[str, Result], name: str, figure: str) -> list[str]:
     """Return three cells: raylaunch's median, the peer's median, and their ratio."""
     scenario = SCENARIOS[name]
     samples = results[name].samples if name in results else []
@@ -119,23 +119,23 @@ def compare(results: dict[str, Result], name: str, figure: str, *, with_range: b
     for launcher in (OURS, scenario.peer):
         attempts = [sample.value for sample in samples if (sample.figure, sample.launcher) == (figure, launcher)]
         values = [value for value in attempts if value is not None]
-        cells.append(cell(values, attempts=len(attempts), with_range=with_range))
+        cells.append(cell(values, attempts=len(attempts)))
         if values:
             medians.append(statistics.median(values))
     ratio = rounded(medians[0] / medians[1]) if len(medians) == len(cells) else ""
     return [*cells, ratio]
 
 
-def cell(values: list[float], *, attempts: int, with_range: bool) -> str:
+def cell(values: list[float], *, attempts: int) -> str:
     if not values:
         return "failed" if attempts else "not measured"
-    remarks = [f"{rounded(min(values))} to {rounded(max(values))}"] if with_range else []
+    remarks = [f"{rounded(min(values))} to {rounded(max(values))}"]
     if len(values) < attempts:
         remarks.append(f"{attempts - len(values)} of {attempts} failed")
     elif attempts != ROUNDS:
         remarks.append(f"n = {attempts}")
     median = rounded(statistics.median(values))
-    return f"{median} ({'; '.join(remarks)})" if remarks else median
+    return f"{median} ({'; '.join(remarks)})"
 
 
 def rounded(value: float) -> str:

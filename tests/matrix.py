@@ -13,9 +13,9 @@ Without arguments, all rows run. A row is one of these:
 The first row also begins the trainings of `tests/upgraded_training.py`, and each later row resumes a copy of them. So
 name the oldest row first.
 
-The program prints the table of docs/reference/releases.md row by row, and the output of failures to stderr. A new
-environment takes some gigabytes of a temporary folder (TMPDIR), and is removed before the next one is made. If `uv` is
-on PATH, it installs the packages, which is several times faster than pip.
+The program prints a table row by row, and the output of failures to stderr. A new environment takes some gigabytes of a
+temporary folder (TMPDIR), and is removed before the next one is made. If `uv` is on PATH, it installs the packages,
+which is several times faster than pip.
 """
 
 from __future__ import annotations

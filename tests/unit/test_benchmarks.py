@@ -54,8 +54,8 @@ def test_the_tables_show_the_stored_results(checkout: Path) -> None:
 
 
 def test_measuring_one_scenario_keeps_the_results_of_the_others(checkout: Path) -> None:
-    publish(checkout, {"unshared": Result(kills("raylaunch", 1234.5))})
-    publish(checkout, {"lora-function": Result(kills("Ray Train", 6789.5))})
+    publish(checkout, {"unshared": Result(kills("raylaunch", 1234.5) + kills("torchrun", 1.0))})
+    publish(checkout, {"lora-function": Result(kills("raylaunch", 6789.5) + kills("Ray Train", 1.0))})
     for name in PAGES:
         assert "1234.5" in (checkout / name).read_text()
         assert "6789.5" in (checkout / name).read_text()
