@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, cast
 from raylaunch._context import get_context
 from raylaunch._internal.core.protocol import agent_socket
 from raylaunch._internal.core.protocol.control_page import ControlPage
-from raylaunch._internal.core.protocol.events import StateAction
+from raylaunch._internal.core.protocol.events import StateAction, halved
 from raylaunch._internal.core.rank import current
 from raylaunch._internal.core.rank.current import STEPS_LIMIT
 from raylaunch._internal.core.rank.progress import wait_until
@@ -58,6 +58,7 @@ __all__ = [
     "calling_if_slow",
     "check_integer",
     "free_memory",
+    "halved",
     "has_program_seed",
     "wait_until",
     "when_imported",
@@ -96,6 +97,7 @@ class Client:
         last_suspect_step: If an earlier generation has found NaN or infinity and announced `DIVERGED`, the last step in
             which that value may have arisen. Otherwise None. State checks each step up to this step to find the
             exact origin.
+        micro_batch_limit: After an announcement of `OUT_OF_GPU_MEMORY`, the largest micro-batch to try. Otherwise None.
         save_seconds: How long a stop waits for a save. Outside a run, this is the default of `timeouts.save`.
     """
 
@@ -110,6 +112,7 @@ class Client:
         self.may_save_in_background = os.environ.get(env.FOLLOWS_EXCEPTION) == env.SAVE_IN_BACKGROUND
         suspect_step = os.environ.get(env.LAST_SUSPECT_STEP)
         self.last_suspect_step = None if suspect_step is None else int(suspect_step)
+        self.micro_batch_limit = int(os.environ.get(env.MICRO_BATCH_LIMIT, "0")) or None
         self.save_seconds = float(os.environ.get("RAYLAUNCH_STOP_SECONDS", DEFAULT_SAVE_SECONDS))
 
     def is_stopping(self) -> bool:
@@ -211,7 +214,8 @@ class Client:
             action: What the program has done. A plain loop announces `OPENED`, `BEGAN` and `COMPLETED`, in this order.
                 After `NEEDS_FIXED_SIZE`, the run keeps its present world size. If `details` has another `world_size`
                 that the run allows, the run ends this generation, and keeps that size instead. If that size doesn't
-                become available, the run's error quotes the `reason` in `details`.
+                become available, the run's error quotes the `reason` in `details`. After `OUT_OF_GPU_MEMORY`, the run
+                restarts with half of the `micro_batch_size` in `details`.
             path: The absolute path or URL of the checkpoints. The journal records it, so remove any password.
             details: Keyword arguments that depend on the action. If the state has no path, pass `number` to identify
                 the state: 1 for the first state that the process creates, and so on. With `DIVERGED`, pass
@@ -234,7 +238,8 @@ class Client:
             loop.page.optimizer_steps_at_loop_end = loop.page.optimizer_steps
 
         # Every rank announces these actions, so that the coordinator learns of them before the exit of any rank.
-        precedes_exit = action in (StateAction.PAUSED, StateAction.DIVERGED) or "world_size" in details
+        last_actions = (StateAction.PAUSED, StateAction.DIVERGED, StateAction.OUT_OF_GPU_MEMORY)
+        precedes_exit = action in last_actions or "world_size" in details
         if self.node_directory is None or (self._context.rank > 0 and not precedes_exit):
             return
         fields = {"generation": self._context.generation, "action": action, "path": path, **details}

@@ -64,6 +64,7 @@ from raylaunch.state._run.urls import absolute_path, describe_error, without_pas
 from raylaunch.state._saving.checkpointer import REPEAT_SECONDS
 from raylaunch.state._saving.checkpoints.room import require_room_for_program
 from raylaunch.state._saving.checkpoints.root import StorageRoot, is_outage
+from raylaunch.state._saving.micro_batch_limit import find_limit, halve
 from raylaunch.state._saving.pacing import FallbackTimer, SaveInterval
 from raylaunch.state._saving.schedule import Schedule
 from raylaunch.state._saving.sources import describe_skip, saved_time
@@ -105,9 +106,11 @@ __all__ = [
     "describe_model",
     "describe_skip",
     "find_changes",
+    "find_limit",
     "find_other_data",
     "find_other_settings",
     "get_generator_states",
+    "halve",
     "integer",
     "is_auto",
     "is_new_run",

@@ -107,6 +107,7 @@ class Loader:
         # creates an extra iterator that it never uses.
         if not self._source.drop_last:
             raise StateError("drop_last=False: the batches of the last step need weights. Iterate over loader.steps()")
+        self._loop.micro_batches.require_steps(self._source)
         self._source.warn_about_repeated_samples()
         yield from self._loop.epoch_batches(self._source)
 
@@ -172,6 +173,7 @@ class Loader:
                 during an epoch, or if the sampler's order isn't repeatable or differs between the ranks.
         """
         self._loop.status.reraise_planned_exit()
+        self._loop.micro_batches.require_steps(self._source)
         self._source.warn_about_repeated_samples()
         # Unlike a generator, this iterator remains usable after it has raised an exception.
         return map(self._loop.loaders.next_batch, itertools.repeat(self._source))

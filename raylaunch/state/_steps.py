@@ -179,6 +179,7 @@ class _Batches:
             else:
                 loop.checks.partial_batches.iterations.add(self._token)
             update_count = loop.checks.omissions.update_count
+            loop.micro_batches.update_count_at_batch = update_count
             with contextlib.ExitStack() as contexts:
                 for model in self._models:
                     context = contexts.enter_context(_no_sync_contexts.setdefault(model, contextlib.ExitStack()))

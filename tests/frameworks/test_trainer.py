@@ -15,6 +15,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+import torch
 
 from raylaunch._internal.core.coordinator.run import Run
 from raylaunch._internal.core.node.cleanup_directories import clean_directory
@@ -392,6 +393,30 @@ def test_another_world_size_has_the_same_steps(cluster, first, second, arguments
     assert result["weights"] == pytest.approx(expected["weights"], abs=1e-5)
 
 
+@matrix
+def test_auto_find_batch_size_keeps_the_global_batch(cluster):
+    arguments = {"per_device_train_batch_size": 6, "length": 36, "dropout": 0.0, "optim": "sgd"}
+    expected = run(cluster, "ab", "plain", plain=True, **arguments)
+    arguments["auto_find_batch_size"] = True
+    assert run(cluster, "ab", "line", failures=[(IN_STEP, 2)], **arguments) is None
+    for size in (6, 3):
+        with pytest.raises(torch.OutOfMemoryError):
+            run(cluster, "ab", "line", fitting_samples=2, **arguments)
+        assert {event.micro_batch_size for event in cluster.events} == {0, size}
+    result = run(cluster, "ab", "line", fitting_samples=2, **arguments)
+
+    assert (result["steps"][0], result["counts"]) == (2, expected["counts"])
+    assert samples_by_step(cluster.folder / "line") == samples_by_step(cluster.folder / "plain")
+    assert result["weights"] == pytest.approx(expected["weights"], abs=1e-5)
+    assert result["train_loss"] == pytest.approx(expected["train_loss"])
+    assert [message for message in cluster.messages if "continuing from" not in message] == []
+
+
+def test_without_the_launcher_trainer_finds_the_batch_size_itself(cluster):
+    result = run(cluster, "a", "line", auto_find_batch_size=True, fitting_samples=1, agents=False)
+    assert result["counts"][0] == 36
+
+
 @pytest.mark.parametrize("kind", [{}, {"kind": "own_loading"}], ids=["state", "fallback"])
 def test_counts_that_follow_the_world_size_keep_their_first_values(cluster, kind):
     def arguments(size):
@@ -544,7 +569,6 @@ def test_the_fallback_trains_on_if_one_rank_cannot_save(cluster):
         pytest.param({"kind": "stream", "length": 60}, id="iterable", marks=matrix),
         pytest.param({"kind": "missing_name"}, id="missing-name"),
         pytest.param({"kind": "own_loading"}, id="own-loading"),
-        pytest.param({"auto_find_batch_size": True}, id="auto_find_batch_size"),
     ],
 )
 def test_the_fallback_resumes_from_the_newest_complete_checkpoint(cluster, arguments):

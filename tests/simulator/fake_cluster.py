@@ -24,6 +24,7 @@ from tests.simulator.fake_parts import (
     CONNECTION_CLOSED,
     GROUP_TIMEOUT,
     KNOWABLE,
+    WHOLE_SHARE,
     FakeClock,
     FakeGeneration,
     FakeWorker,
@@ -55,6 +56,8 @@ class FakeCluster:
         self.bad_size = 0
         #: The only world size at which the program trains, or 0.
         self.needed_size = 0
+        #: The largest micro-batch that fits into a GPU.
+        self.fitting_batch = WHOLE_SHARE
         #: The generations that have failed because of that size.
         self.bad_size_failures: list[int] = []
         self.verdict_seconds = schedule.verdict_seconds
@@ -210,6 +213,7 @@ class FakeCluster:
     def _promote(self, command: c.Promote) -> None:
         number = command.first.generation
         generation = self.generations.setdefault(number, FakeGeneration(number, command.first.world_size))
+        generation.micro_batch_size = command.first.micro_batch_limit or WHOLE_SHARE
         self.memory.promote(generation)
         for worker in [self.workers[number] for number in command.workers]:
             generation.members.append(worker)
@@ -252,6 +256,8 @@ class FakeCluster:
             self.bad_size_failures.append(generation.number)
             ending = Ending(EndKind.RAISED, error_type="RuntimeError", message="the mesh doesn't fit")
             self.act(self.clock.rng.choice(generation.members), 0.02, self.fail, ending)
+        elif generation.micro_batch_size > self.fitting_batch:
+            self.fill_gpus(generation)
         elif generation.number % 3 == 1:
             self.clock.after(seconds / 2, self.clock.post, 0.001, e.FirstStep, generation.number)
             self._emit_step(generation, after=seconds / 2)
@@ -285,6 +291,21 @@ class FakeCluster:
         action = e.StateAction.NEEDS_FIXED_SIZE
         self.clock.post_once(0.0, e.StateUsed, worker.generation.number, action, *defaults, self.needed_size)
         self.fail(worker, Ending(EndKind.RAISED, error_type="StateError", message="a total", _cause=Cause.WRONG_STATE))
+
+    def fill_gpus(self, generation: FakeGeneration) -> None:
+        """Let the first and the last rank run out of GPU memory. Each announces that, and fails if it isn't ended."""
+        for worker in (generation.members[0], generation.members[-1]):
+            self.act(worker, 0.01, self._announce_full_gpu)
+
+    def _announce_full_gpu(self, worker: FakeWorker) -> None:
+        assert worker.generation is not None
+        if worker.state != "running" or worker.cut:
+            return
+        defaults = ("", 0, 0, 0, 0, "", 0, "")  # from `path` to `reason`
+        number, size = worker.generation.number, worker.generation.micro_batch_size
+        self.clock.post_once(0.0, e.StateUsed, number, e.StateAction.OUT_OF_GPU_MEMORY, *defaults, size)
+        ending = Ending(EndKind.RAISED, error_type="OutOfMemoryError", message="full", _cause=Cause.DEVICE_ERROR)
+        self.act(worker, 10.0, self.fail, ending)
 
     def _emit_step(self, generation: FakeGeneration, *, after: float) -> None:
         step = int(10 * (self.clock.now - self.loop_began_at))

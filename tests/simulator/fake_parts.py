@@ -70,15 +70,20 @@ class FakeGroup:
         return node not in self.avoid and (not self.only or node in self.only)
 
 
+#: The number of samples that a rank takes at once until the run limits that number.
+WHOLE_SHARE = 12
+
+
 class FakeGeneration:
     """One formed (or forming) group of processes."""
 
-    __slots__ = ("arrived", "broken", "deaths", "members", "number", "true_ending", "world_size")
+    __slots__ = ("arrived", "broken", "deaths", "members", "micro_batch_size", "number", "true_ending", "world_size")
 
     def __init__(self, number: int, world_size: int) -> None:
         self.number = number
         self.world_size = world_size
         self.members: list[FakeWorker] = []
+        self.micro_batch_size = WHOLE_SHARE
         self.arrived = 0
         self.broken = False
         #: What really ended it, if that can be known.

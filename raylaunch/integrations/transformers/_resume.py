@@ -31,6 +31,7 @@ from raylaunch.integrations._starting_point import (
     warn_if_request_is_superseded,
 )
 from raylaunch.integrations.transformers import _support
+from raylaunch.integrations.transformers._batch_size import BatchSizeSearch
 from raylaunch.integrations.transformers._checkpoints import (
     earlier_training_error,
     find_checkpoint,
@@ -93,14 +94,18 @@ def train_with_state(
     # Create the loader with the initial value of that product.
     initial_accumulation = max(1, initial_layout.batch_size * initial_layout.accumulation // current_layout.batch_size)
     counts = start.counts(args, policy=policy)
-    callback = StateCallback(trainer, start=start, counts=counts, state_options=state_options)
-    get_train_dataloader = _loader_factory(trainer, callback, accumulation=initial_accumulation)
-    if start.progress is None and start.checkpoint is None:
-        reject_missing_checkpoint(requested, args.output_dir)
-
-    accumulation = adapted_accumulation(initial_layout, current_layout, ignored=state_options["ignore_warnings"])
+    search = BatchSizeSearch(trainer, path=state_options["path"])
 
     with contextlib.ExitStack() as stack:
+        if search.is_wanted:
+            stack.enter_context(search.applying())
+        callback = StateCallback(trainer, start=start, counts=counts, state_options=state_options)
+        get_train_dataloader = _loader_factory(trainer, callback, accumulation=initial_accumulation * search.factor)
+        if start.progress is None and start.checkpoint is None:
+            reject_missing_checkpoint(requested, args.output_dir)
+
+        accumulation = adapted_accumulation(initial_layout, current_layout, ignored=state_options["ignore_warnings"])
+        accumulation *= search.factor
         stack.enter_context(override_attributes(args, gradient_accumulation_steps=accumulation, **counts["values"]))
         stack.enter_context(
             keep_loss_scale(
@@ -110,6 +115,8 @@ def train_with_state(
                 ignored=state_options["ignore_warnings"],
             )
         )
+        if search.is_wanted:
+            stack.enter_context(search.watching_steps())
         checkpoint_path = None
         if start.progress is not None:
             checkpoint_path = stack.enter_context(_stub_checkpoint(trainer, start.progress))

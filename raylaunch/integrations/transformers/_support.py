@@ -19,6 +19,7 @@ from torch.distributed.tensor import DTensor
 from torch.utils.data import BatchSampler
 from transformers import Trainer
 
+from raylaunch._client import Client
 from raylaunch.integrations._attributes import missing_attributes, override_attributes
 from raylaunch.integrations._starting_point import announce_skip
 
@@ -28,6 +29,7 @@ UNMODIFIED_FLAG = "_raylaunch_is_unmodified"
 REQUIRED_ATTRIBUTES = (
     "_load_from_checkpoint",
     "_load_optimizer_and_scheduler",
+    "_train_batch_size",
     "accelerator.even_batches",
     "accelerator.is_fsdp2",
     "accelerator.parallelism_config",
@@ -140,6 +142,9 @@ def check_trainer(trainer: Any) -> None:
     if all(_is_overridden(trainer, name) for name in GENERATOR_METHODS):
         overridden_methods += GENERATOR_METHODS
 
+    # Only raylaunch's launcher restarts all ranks with smaller batches. DataParallel divides each batch again.
+    can_halve_batches = Client().memory is not None and args.n_gpu <= 1 and not divides_steps_itself(trainer)
+
     conditions_by_reason = {
         "State can't save DeepSpeed's engine": trainer.is_deepspeed_enabled,
         "State can't save FSDP1": trainer.is_fsdp_enabled and not is_fsdp2,
@@ -147,7 +152,7 @@ def check_trainer(trainer: Any) -> None:
         "State can't save Trainer's model parallelism": has_model_parallelism(trainer.accelerator.parallelism_config),
         "the model is quantized or sharded": has_special_tensors or (is_quantized and not is_unsharded_qlora),
         "a layer-wise optimizer has no state dict": "layerwise" in args.optim,
-        "auto_find_batch_size changes the samples of a step": args.auto_find_batch_size,
+        "auto_find_batch_size changes the samples of a step": args.auto_find_batch_size and not can_halve_batches,
         "split_batches divides one batch among the ranks": trainer.accelerator.split_batches,
         "batches may arrive in any order": args.dataloader_num_workers and not is_in_order,
         "the order of the samples isn't seeded": not trainer.accelerator.use_seedable_sampler,

@@ -97,7 +97,7 @@ class BatchSource:
         self._explicit_seed = seed
         self._number = number
         self._rank = rank
-        self._world_size = world_size
+        self.world_size = world_size
         self._peers = peers
         self._messages = messages
         self._comparison = comparison
@@ -127,10 +127,10 @@ class BatchSource:
 
     def warn_about_repeated_samples(self) -> None:
         """Warn a program that takes batches without weights."""
-        repeated = self._world_size * self.batches_per_step - self.order.global_batch_size
+        repeated = self.world_size * self.batches_per_step - self.order.global_batch_size
         if self.order.sampler != "batch_sampler" and repeated > 0:
             self._messages.warn_once(
-                f"each step repeats {repeated} of its samples, because each of the {self._world_size} ranks needs"
+                f"each step repeats {repeated} of its samples, because each of the {self.world_size} ranks needs"
                 f" {self.batches_per_step} batches, at least as many as from the first loader. To avoid that, use"
                 " loader.steps(), which gives these samples the weight 0",
                 topic=f"repeated samples {self._number}",
@@ -145,12 +145,12 @@ class BatchSource:
     @property
     def batch_samples(self) -> int:
         """The number of samples in the batch that was taken last, or 0 if that batch only repeats a sample."""
-        number = (self.batches_per_step - 1 - self.remaining_batches) * self._world_size + self._rank
-        return len(range(number, self._global_batch_samples, self._world_size * self.batches_per_step))
+        number = (self.batches_per_step - 1 - self.remaining_batches) * self.world_size + self._rank
+        return len(range(number, self._global_batch_samples, self.world_size * self.batches_per_step))
 
     def mean_samples(self, own_samples: float) -> float:  # noqa: ARG002
         """Return the number of samples that the average rank has in the current global batch."""
-        return self._global_batch_samples / self._world_size
+        return self._global_batch_samples / self.world_size
 
     def _count_steps(self, items: int) -> int:
         steps, rest = divmod(items, self.order.global_batch_size)
@@ -182,7 +182,7 @@ class BatchSource:
 
         arguments = describe_loader(sampler=self.sampler, drop_last=self.drop_last)
         self.position = self._comparison.compare_data(
-            self.position, self.dataset, arguments=arguments, is_divided=self._world_size > 1
+            self.position, self.dataset, arguments=arguments, is_divided=self.world_size > 1
         )
 
     def forget_changed_sampler(self) -> None:
@@ -301,7 +301,7 @@ class BatchSource:
                 # The program learns of the new epoch only now. New workers will see a `dataset.set_epoch(state.epoch)`.
                 self._batches = None
         count = 0 if is_skipped else self._global_batch_count
-        self.position = record_step_size(self.position, count, world_size=self._world_size, messages=self._messages)
+        self.position = record_step_size(self.position, count, world_size=self.world_size, messages=self._messages)
         self._global_batch_count = 0
         self._epoch_at_step_start = self.position.epoch
         if self._is_endless is not None:  # Until the first batch, keep the saved length for the comparison.

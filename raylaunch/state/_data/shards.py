@@ -63,6 +63,7 @@ class ShardSource:
         self._shard = shard
         self._options = options
         self._peers = peers
+        self.world_size = peers.size
         self._messages = messages
         self._batches: Generator[tuple[torch.Tensor, Any]] | None = None
         #: The number of batches that this process has taken in the current epoch.

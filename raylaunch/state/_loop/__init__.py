@@ -30,6 +30,7 @@ Each file uses only the files below it. The objects form no reference cycle, so 
     iteration.py        creates the other objects, and yields the steps, the epochs and the first loader's batches
     ending.py           decides what `save`, `pause` and `close` do in each phase, such as after a `break`
     save_points.py      saves at a boundary, at the end, for a pause, and before a refusal
+    micro_batches.py    halves the micro-batch, or gives advice, when a GPU's memory is full
     agreement.py        refuses a call that only some ranks make
     counter.py          counts a step that has finished or was interrupted
     checks.py           calls the checks of the program's steps

@@ -6,14 +6,13 @@ import contextlib
 import sys
 from dataclasses import replace
 
-import torch
-
 from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._checks.updates.unused_state import cancel_all_checks
 from raylaunch.state._loop.agreement import require_same_step
 from raylaunch.state._loop.checks import StepChecks
 from raylaunch.state._loop.counter import StepCounter
 from raylaunch.state._loop.loaders import Loaders
+from raylaunch.state._loop.micro_batches import MicroBatches
 from raylaunch.state._loop.save_points import PAUSE_ADVICE, SavePoints
 from raylaunch.state._loop.status import EpochSection, LoopPhase, LoopStatus
 from raylaunch.state._run.messages import Messages
@@ -33,22 +32,22 @@ class Ending:
         counter: StepCounter,
         checks: StepChecks,
         loaders: Loaders,
+        micro_batches: MicroBatches,
         saver: Saver,
         peers: PeerGroup,
         messages: Messages,
         is_driven: bool,
-        largest_world_size: int,
     ) -> None:
         self._status = status
         self._save_points = save_points
         self._counter = counter
         self._checks = checks
         self._loaders = loaders
+        self._micro_batches = micro_batches
         self._saver = saver
         self._peers = peers
         self._messages = messages
         self._is_driven = is_driven
-        self._largest_world_size = largest_world_size
         #: Whether a `with` block will call `close`.
         self.is_in_with_block = False
 
@@ -162,7 +161,7 @@ class Ending:
         # The `with` block may be in a generator that has lived until the interpreter's end.
         if self._status.is_finalizing():
             return
-        self._explain_out_of_memory(sys.exc_info()[1])
+        self._micro_batches.handle_error(sys.exc_info()[1])
         if self._status.phase is LoopPhase.RUNNING and not self._status.has_planned_exit:
             self._saver.wait_briefly()
         self._save_points.close()
@@ -172,14 +171,3 @@ class Ending:
         self._checks.close()
         self._checks.unused_state.cancel()
         self._saver.unmap_snapshots()
-
-    def _explain_out_of_memory(self, error: BaseException | None) -> None:
-        """Add advice to the message of an error, if the loader's batches may have grown because the run has shrunk."""
-        has_shrunk = self._peers.size < self._largest_world_size
-        if isinstance(error, torch.OutOfMemoryError) and has_shrunk and self._loaders.sources:
-            # The advice comes first, because a run's error shows only the beginning of torch's long message.
-            message = (
-                f"with {self._peers.size} instead of {self._largest_world_size} ranks, each rank's batch may have"
-                f" grown, so pass or lower state.loader's micro_batch_size. {error}"
-            )
-            error.args = (message,)

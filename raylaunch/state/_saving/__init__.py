@@ -18,6 +18,7 @@ Each file uses only the files below it. The objects form no reference cycle, so 
     contents.py      owns the entries, and applies the checks to each capture and each load
     snapshots/       keeps the saved data in the memory of the nodes
     checkpoints/     keeps the saved data on storage
+    micro_batch_limit.py  keeps the micro-batch size that fits into a GPU
     retention.py     decides which checkpoints stay
     candidates.py    decides which snapshot or checkpoint to load, and which snapshots to free
 """

@@ -27,7 +27,7 @@ from raylaunch._internal.core.rank.current import step_loop
 from raylaunch.integrations import transformers as integration
 from raylaunch.integrations._resume_trainer import patch_trainer
 from raylaunch.integrations.transformers import _support
-from raylaunch.state._saving import pacing, schedule
+from raylaunch.state._saving import micro_batch_limit, pacing, schedule
 from raylaunch.state._saving.checkpoints.checksums import BLOCK_BYTES
 from tests.frameworks.programs.training import skip_deepspeed_compilation
 
@@ -393,6 +393,7 @@ def run(
     stop_event: str | None = None,
     notice_at: int | None = None,
     calls: int = 1,
+    fitting_samples: int | None = None,
     retry_options: dict[str, Any] | None = None,
     step_seconds: float | None = None,
     resume: Any = None,
@@ -431,6 +432,9 @@ def run(
 
     def note_samples(module: Any, _args: Any, inputs: dict[str, Any]) -> None:
         if module.training:
+            if fitting_samples is not None and len(inputs["input_ids"]) > fitting_samples:
+                micro_batch_limit._RESTART_SECONDS = 0
+                raise torch.OutOfMemoryError("CUDA out of memory.")
             with (folder / "samples").open("a") as file:
                 file.writelines(f"{trainer.state.global_step} {row[0]}\n" for row in inputs["input_ids"].tolist())
 

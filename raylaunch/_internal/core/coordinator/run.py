@@ -327,6 +327,8 @@ class Run:
     save_request: SaveRequest | None = None
     #: Whether a node has run out of memory. No spare then waits beside a rank. See `decisions/spares.py`.
     lacks_memory: bool = False
+    #: The largest micro-batch that may still fit into a GPU, if one has failed. See `decisions/gpu_memory.py`.
+    micro_batch_limit: int | None = None
     #: The newest log messages with their times, for the run's status.
     messages: deque[tuple[float, str]] = field(default_factory=lambda: deque(maxlen=10))
     #: Why the run isn't restarted, once it has failed.

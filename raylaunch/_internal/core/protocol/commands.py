@@ -127,6 +127,8 @@ class Assignment:
     may_save_in_background: bool = False
     #: After a NaN, `State` checks its tensors after every step, up to this step.
     last_suspect_step: int | None = None
+    #: After a step has run out of GPU memory, the largest micro-batch that `State` may choose.
+    micro_batch_limit: int | None = None
     #: Together with the rank, this number determines the initial state of the global random generators.
     seed: int | None = None
     #: See `coordinator/state_history.py`.

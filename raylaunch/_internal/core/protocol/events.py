@@ -396,6 +396,12 @@ class StateAction(str, enum.Enum):
     PAUSED = "paused"  #: `State.pause` has written its checkpoint, and the ranks are exiting
     DIVERGED = "diverged"  #: State has found a NaN or an infinity, and is about to raise `NotFiniteError`
     NEEDS_FIXED_SIZE = "needs_fixed_size"  #: the training has proved unable to continue at another world size
+    OUT_OF_GPU_MEMORY = "out_of_gpu_memory"  #: a step hasn't fitted, and the program allows a smaller micro-batch
+
+
+def halved(micro_batch_size: int) -> int:
+    """Return the limit that follows a size that hasn't fitted."""
+    return (micro_batch_size + 1) // 2
 
 
 @dataclass(kw_only=True)
@@ -418,6 +424,8 @@ class StateUsed(Event):
     world_size: int = 0
     #: With NEEDS_FIXED_SIZE, an explanation for the error of a run that waits for that size in vain.
     reason: str = ""
+    #: With OUT_OF_GPU_MEMORY, the number of samples that a rank has taken at once.
+    micro_batch_size: int = 0
 
     def cleanup_directory(self) -> CleanupDirectory:
         return CleanupDirectory(path=self.path, name_pattern=self.name_pattern, missing_levels=self.missing_levels)

@@ -41,6 +41,8 @@ FOLLOWS_EXCEPTION = "RAYLAUNCH_FOLLOWS_EXCEPTION"
 SAVE_IN_BACKGROUND = "background"
 #: The value of `Assignment.last_suspect_step`, unless that is None.
 LAST_SUSPECT_STEP = "RAYLAUNCH_LAST_SUSPECT_STEP"
+#: The value of `Assignment.micro_batch_limit`, unless that is None.
+MICRO_BATCH_LIMIT = "RAYLAUNCH_MICRO_BATCH_LIMIT"
 #: These variables contain the fields of `Assignment` with the same names, unless the fields are empty.
 SEED = "RAYLAUNCH_SEED"
 STATE_PATHS = "RAYLAUNCH_STATE_PATHS"
@@ -76,7 +78,7 @@ RANK_VARIABLES = {
 #: The variables that are set at a promotion, and whose values can change with every generation.
 GENERATION_VARIABLES = frozenset(
     {"MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE", "RAYLAUNCH_GENERATION"}
-    | {FOLLOWS_EXCEPTION, LAST_SUSPECT_STEP, SEED, STATE_PATHS, INTERRUPTED_PATH}
+    | {FOLLOWS_EXCEPTION, LAST_SUSPECT_STEP, MICRO_BATCH_LIMIT, SEED, STATE_PATHS, INTERRUPTED_PATH}
 )
 #: RAYLAUNCH_WORLD_SIZES doesn't list the sizes of a range that is longer than this.
 MAX_EXPANDED_SIZES = 1024
@@ -216,6 +218,8 @@ def rank_env(
         variables[FOLLOWS_EXCEPTION] = SAVE_IN_BACKGROUND if assignment.may_save_in_background else "1"
     if assignment.last_suspect_step is not None:
         variables[LAST_SUSPECT_STEP] = str(assignment.last_suspect_step)
+    if assignment.micro_batch_limit is not None:
+        variables[MICRO_BATCH_LIMIT] = str(assignment.micro_batch_limit)
     if assignment.seed is not None:
         variables[SEED] = f"{assignment.seed}-{rank}"
     if assignment.state_paths:

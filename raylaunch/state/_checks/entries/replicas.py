@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raylaunch._internal.failures.errors import StateError
-from raylaunch.state._entries.tensors import Chunk, digest_all, text_digest
+from raylaunch.state._entries.tensors import Chunk, checksum_all, digest_all, text_digest
 from raylaunch.state._run.peers import PeerGroup
 
 PER_RANK_ADVICE = (
@@ -18,10 +18,11 @@ ROUNDING_ADVICE = (
 
 def find_mismatch(chunks: list[Chunk], peers: PeerGroup) -> tuple[str, str] | None:
     """Return the key of a tensor that differs, and a description of two ranks. All ranks must call this function."""
-    digests = digest_all({chunk.leaf.key: chunk.tensor for chunk in chunks})
-    # With hundreds of ranks, gathering all digests would block training, so compare a summary first.
-    if len(set(peers.gather(text_digest(digests)))) > 1:
-        rank_0_digests, *other_digests = peers.gather(digests)
+    tensors = {chunk.leaf.key: chunk.tensor for chunk in chunks}
+    # With hundreds of ranks, gathering all digests would block training, so compare a summary first. Its checksums are
+    # faster than digests in host memory, but differ if the ranks keep a tensor on different kinds of device.
+    if len(set(peers.gather(text_digest(checksum_all(tensors))))) > 1:
+        rank_0_digests, *other_digests = peers.gather(digest_all(tensors))
         for rank, rank_digests in enumerate(other_digests, start=1):
             mismatches = rank_0_digests.items() ^ rank_digests.items()
             if mismatches:

@@ -18,6 +18,7 @@ Failures:
     outages.py            waiting for nodes that don't answer
     startup_failures.py   workers that fail before their promotion
     exclusion.py          avoiding nodes that fail repeatedly
+    gpu_memory.py         halving the micro-batch of a step that doesn't fit
     recovery.py           log messages about the progress of a recovery
 
 Planned changes and stops:

@@ -228,6 +228,7 @@ def _form_generation(state: CoordinatorState) -> None:
         follows_exception=state.run.restarts.errors.has_unresolved_exception,
         may_save_in_background=_may_save_in_background(state, node_count=len(bundles_by_node)),
         last_suspect_step=state.run.restarts.errors.last_suspect_step,
+        micro_batch_limit=state.run.micro_batch_limit,
         seed=state.run.seed_of(state.generation.number + 1),
         state_paths=state.run.state_history.paths,
         interrupted_path=state.run.state_history.interrupted_path,

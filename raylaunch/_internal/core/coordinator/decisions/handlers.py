@@ -22,6 +22,7 @@ from raylaunch._internal.core.coordinator.cluster_state import (
 from raylaunch._internal.core.coordinator.decisions import (
     failures,
     formation,
+    gpu_memory,
     graceful_exit,
     outages,
     recovery,
@@ -500,7 +501,7 @@ def step_reached(state: CoordinatorState, event: events.StepReached) -> None:
 
 
 def state_used(state: CoordinatorState, event: events.StateUsed) -> None:
-    """Record what later generations must know about the program's State, fix the size, or stop for a pause."""
+    """Record what later generations must know about the program's State, change a size, or stop for a pause."""
     is_ending = state.phase in (Phase.STOPPING, Phase.SETTLING)
     if is_ending:
         state.output.ignore("the run is about to end")
@@ -512,6 +513,8 @@ def state_used(state: CoordinatorState, event: events.StateUsed) -> None:
         )
     elif event.action is events.StateAction.DIVERGED:
         state.run.restarts.errors.record_suspect_steps(event)
+    elif event.action is events.StateAction.OUT_OF_GPU_MEMORY:
+        gpu_memory.halve_micro_batch(state, event)
     elif event.action is events.StateAction.NEEDS_FIXED_SIZE:
         size = event.world_size or state.generation.world_size
         sizes = state.spec.bounds.sizes
