@@ -8,7 +8,8 @@ The driver's first run is refused for any difference, and for an assignment in a
 Nobody may be watching a later run, and the driver may only have updated a timer. So that run is refused only if the
 ranks' code takes a part that differs. Code that passes an object on, or calls its method, takes the whole object.
 
-The *script* is the user's code on the driver's stack, together with the user's functions that this code calls.
+The *script* is the user's code on the driver's stack, together with the user's functions that this code calls. Under
+pytest, the test's active patches count as the script's changes too.
 
 The check misses the following, and the ranks then train with their modules' own values:
 
@@ -22,9 +23,11 @@ The check misses the following, and the ranks then train with their modules' own
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import gc
 import inspect
+import itertools
 import linecache
 import logging
 import os
@@ -56,6 +59,7 @@ from raylaunch._internal.core.pickling.variable_uses import (
 )
 from raylaunch._internal.failures.errors import ConfigError
 from raylaunch._internal.own_code import PYTHON, is_own_code, library_of
+from raylaunch._internal.private_apis.mock_private import active_patches
 
 #: For the key of a variable, the paths through which the ranks' code takes values.
 _Paths = dict[Any, set[tuple[str, ...]]]
@@ -80,7 +84,8 @@ Changes = dict[tuple[str, str], Change | None]
 
 def find_changes(call: Any, pickler: ImportedObjectsMixin) -> Changes:
     """Return the variables of modules that the driver's script may change."""
-    suspects = [(use, variable) for use in _script_uses() for variable in _changed_variables(use, pickler)]
+    candidates = [*_script_uses(), *itertools.starmap(_use_of_patch, active_patches())]
+    suspects = [(use, variable) for use in candidates for variable in _changed_variables(use, pickler)]
     libraries = {None, *(_library_of_module(module) for _, (module, _) in suspects)}
     read, handled = _follow(call, pickler, libraries) if suspects else ({}, set())
     changes: Changes = dict.fromkeys(variable for _, variable in suspects)
@@ -164,6 +169,13 @@ def _script_uses() -> list[Use]:
             followed.add(callee)
             uses += find_uses(callee.__code__.co_filename, callee.__code__.co_firstlineno, callee.__globals__, {})
     return uses
+
+
+def _use_of_patch(target: Any, name: str) -> Use:
+    """Describe a test's patch as an assignment. The source wouldn't show one that names its target in a string."""
+    use = Use({}, "", target, (name,), ASSIGN, place="a patch of this test", is_attribute=True, is_imported=False)
+    is_module = issubclass(type(target), ModuleType)
+    return dataclasses.replace(use, scope=vars(target), name=name, value=None, path=()) if is_module else use
 
 
 def _changed_variables(use: Use, pickler: ImportedObjectsMixin) -> list[tuple[str, str]]:
