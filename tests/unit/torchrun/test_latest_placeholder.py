@@ -79,6 +79,9 @@ def test_a_malformed_placeholder_is_refused(arg, kind):
         ("**/step-*", "run1/a/step-10 run2/step-9", "run1/a/step-10"),
         ("*.pt", "z.pt y.pt x.pt w.pt v.pt u.pt a.pt m.pt", "m.pt"),
         ("*", "b/sub/a c/a a/a b/sub/b", "b"),
+        ("*.ckpt", "loss=0.90-epoch=0.ckpt loss=0.11-epoch=7.ckpt loss=0.45-epoch=1.ckpt", "loss=0.11-epoch=7.ckpt"),
+        ("*.hdf5", "weights.10-0.25.hdf5 weights.09-1.50.hdf5", "weights.10-0.25.hdf5"),
+        ("*.pt", "loss_2.5e-1.pt loss_0.1.pt", "loss_0.1.pt"),
         ("last.pt", "last.pt", "last.pt"),
         ("out/*", "other", None),
     ],
@@ -90,6 +93,14 @@ def test_the_newest_has_the_highest_number_or_else_the_latest_change(tmp_path, p
         (cwd / name).touch()
         os.utime(cwd / name, (changed, changed))
     assert next((match.path for match in find_matches(Placeholder(pattern), str(cwd))), None) == newest
+
+
+def test_the_match_that_was_written_last_is_reported_behind_any_number_of_others(tmp_path):
+    for changed, name in enumerate([*(f"epoch={epoch}.ckpt" for epoch in range(9)), "last.ckpt"], 1):
+        (tmp_path / name).touch()
+        os.utime(tmp_path / name, (changed, changed))
+    first, *_, last = find_matches(Placeholder("*.ckpt"), str(tmp_path))
+    assert (first.path, last.path) == ("epoch=8.ckpt", "last.ckpt")
 
 
 def test_a_folder_that_cannot_be_read_does_not_look_empty(tmp_path):

@@ -269,6 +269,8 @@ class CheckpointChoice:
     has_fallen_back: bool = False
     #: The checkpoints that are suspected of being half-written.
     skipped: set[Match] = field(default_factory=set)
+    #: The result of the first search, which this run hasn't written. None before that search.
+    initial_matches: set[Match] | None = None
 
     def choose(self, paths: tuple[str | None, ...], generation: int) -> None:
         self.paths = paths

@@ -32,6 +32,8 @@ _ARGUMENT = re.compile(
 _WILDCARD = re.compile(r"[*?\[]")
 #: Matches an option that has no attached value, such as `--resume`.
 _OPTION = re.compile(r"--?[^\W\d][^=\s]*")
+#: Matches a number such as a loss or a rate: `0.41` or `2.5e-4`.
+_FRACTION = re.compile(r"[0-9]+\.[0-9]+(e[-+]?[0-9]+)?")
 #: The maximum number of matches per pattern that are reported to the coordinator.
 MAX_MATCHES = 5
 
@@ -101,6 +103,7 @@ def find_matches(placeholder: Placeholder, cwd: str) -> tuple[Match, ...]:
     """Return up to `MAX_MATCHES` matches of a placeholder relative to `cwd`, with the newest first.
 
     The newest match is the path with the highest numbers, such as step counts. Modification times only break ties.
+    One further match follows if it was modified after that path, so that the coordinator can name it.
     Raises OSError if the directory can't be read, and blocks for as long as the file system does.
     """
     pattern = local_path(placeholder.pattern)
@@ -124,7 +127,14 @@ def find_matches(placeholder: Placeholder, cwd: str) -> tuple[Match, ...]:
     candidates = [path for path in paths if _numbers_in(path) >= threshold]
     matches = [Match(path=path, changed=_modification_time(os.path.join(cwd, path))) for path in candidates]
     matches.sort(key=lambda match: (_numbers_in(match.path), match.changed, match.path), reverse=True)
-    return tuple(matches[:MAX_MATCHES])
+    highest = matches[:MAX_MATCHES]
+    other_paths = set(paths) - {match.path for match in highest}
+    if other_paths:
+        path = max(other_paths, key=lambda path: _own_modification_time(os.path.join(cwd, path)))
+        last_written = Match(path=path, changed=_modification_time(os.path.join(cwd, path)))
+        if last_written.changed > highest[0].changed:
+            highest.append(last_written)
+    return tuple(highest)
 
 
 def _number_at_star(path: str, *, pattern: str) -> int | None:
@@ -147,10 +157,10 @@ def _number_at_star(path: str, *, pattern: str) -> int | None:
 def _numbers_in(path: str) -> list[list[int]]:
     """Return the numbers in each component of a path, beginning with the last component, for use as a sort key.
 
-    For example, `run-2/step-9/model.pt` gives `[[], [9], [2]]`.
+    For example, `run-2/step-9/model.pt` gives `[[], [9], [2]]`. A fraction counts no steps, so it is left out.
     """
     names = os.path.normpath(path).split(os.sep)
-    return [[int(digits) for digits in re.findall(r"[0-9]+", name)] for name in reversed(names)]
+    return [[int(digits) for digits in re.findall(r"[0-9]+", _FRACTION.sub(" ", name))] for name in reversed(names)]
 
 
 def _modification_time(path: str) -> int:
@@ -159,8 +169,11 @@ def _modification_time(path: str) -> int:
     for directory, _, names in os.walk(path):
         files += [os.path.join(directory, name) for name in names]
 
-    newest_mtime = 0
-    for file in files or [path]:
-        with contextlib.suppress(FileNotFoundError):
-            newest_mtime = max(newest_mtime, os.stat(file).st_mtime_ns)
-    return newest_mtime
+    return max(map(_own_modification_time, files or [path]))
+
+
+def _own_modification_time(path: str) -> int:
+    """Return 0 for a file that has just been deleted."""
+    with contextlib.suppress(FileNotFoundError):
+        return os.stat(path).st_mtime_ns
+    return 0

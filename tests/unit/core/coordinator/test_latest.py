@@ -119,3 +119,11 @@ def test_lost_nodes_do_not_count():
         scenario.wait(1)
         form_next(scenario)
     assert choose(scenario, *ALL) == NEWEST.path
+
+
+def test_a_file_that_the_run_has_written_after_the_chosen_one_is_named(scenario):
+    fail_with(scenario, OLDER, Match("out/step-best", 25), steps=True)
+    assert warnings(scenario) == []
+    assert choose(scenario, NEWEST, Match("out/step-last", 99)) == NEWEST.path
+    (warning,) = warnings(scenario)
+    assert warning.startswith("out/step-last matches")

@@ -66,6 +66,7 @@ def latest_found(state: CoordinatorState, event: LatestFound) -> None:
     previous_paths = choice.paths or paths
     for pattern, path, previous_path in zip(state.spec.latest, paths, previous_paths, strict=True):
         _log_choice(state, pattern, path, previous_path)
+    _warn_about_later_files(state, event)
     choice.choose(paths, event.generation)
     state.output.add(UseLatest(workers=tuple(state.generation.members.values()), paths=paths))
 
@@ -79,6 +80,21 @@ def _log_choice(state: CoordinatorState, pattern: str, path: str | None, previou
         state.log(f"nothing matches {pattern} on rank 0's node, so its argument is dropped: {reason}", Level.WARNING)
     else:
         state.log(f"nothing matches {pattern} yet, so the argument and its option are dropped")
+
+
+def _warn_about_later_files(state: CoordinatorState, event: LatestFound) -> None:
+    """Name a match that this run has written after the chosen one. Only the user knows if it is a whole checkpoint."""
+    choice = state.run.checkpoint_choice
+    if choice.initial_matches is None:
+        choice.initial_matches = {match for matches in event.matches for match in matches}
+    for pattern, matches in zip(state.spec.latest, _usable_matches(state, event), strict=True):
+        last_written = max(matches, key=lambda match: match.changed, default=None)
+        if last_written is not None and last_written != matches[0] and last_written not in choice.initial_matches:
+            state.log(
+                f"{last_written.path} matches {pattern} too, and this run has written it after {matches[0].path}, which"
+                " has the higher number. If it is the later checkpoint, choose a pattern that matches only such files",
+                Level.WARNING,
+            )
 
 
 def _fall_back(state: CoordinatorState, event: LatestFound) -> None:
