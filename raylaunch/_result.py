@@ -115,7 +115,7 @@ class Costs:
             if self.repeated_seconds:
                 parts.append(f"{steps} cost {duration(self.repeated_seconds)}")
             else:  # The time of a generation's first step counts as setup time.
-                parts.append(f"{steps} during the set-up")
+                parts.append(f"{steps}, whose time is part of the set-up")
 
         if self.outage_seconds:
             parts.append(f"outages cost {duration(self.outage_seconds)}")

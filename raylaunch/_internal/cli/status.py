@@ -13,7 +13,14 @@ from collections.abc import Sequence
 from raylaunch._internal.core.coordinator.decisions.exclusion import REPLACEMENT_ADVICE
 from raylaunch._internal.core.coordinator.root_cause import format_ranks
 from raylaunch._internal.core.coordinator.run import Saved
-from raylaunch._internal.plugins.status.coordinator import ENDED, Activity, NodeRanks, RunStatus, describe_job_stop
+from raylaunch._internal.plugins.status.coordinator import (
+    ENDED,
+    Activity,
+    NodeRanks,
+    RunStatus,
+    StatusMessage,
+    describe_job_stop,
+)
 from raylaunch._internal.plugins.status.releases import other_release
 from raylaunch._internal.text import align_columns, duration, plural, printable, short_id, shorten
 
@@ -44,7 +51,7 @@ def format_table(runs: Sequence[RunStatus], now: float, *, whole_week: bool = Fa
                 run.state.value,
                 str(run.ranks) if run.ranks == run.max_ranks else f"{run.ranks}/{run.max_ranks}",
                 _format_step(run) or "-",
-                f"{run.restarts_used}/{_format_max_restarts(run)}",
+                str(run.restart_count),
                 " ".join(age),
                 "; ".join(filter(None, [other_release(run), last_event(run, now)])),
             )
@@ -56,9 +63,11 @@ def format_table(runs: Sequence[RunStatus], now: float, *, whole_week: bool = Fa
 
 
 def format_details(status: RunStatus, now: float, *, selection: str = "") -> str:
-    """Return the details of a run, in at most 28 lines. `selection` has the arguments by which commands find it."""
+    """Return the details of a run, in at most 34 lines. `selection` has the arguments by which commands find it."""
     ended = status.state in ENDED
     lines = [("run", f"{status.run}: {_format_state(status, now)}")]
+    identity = {"command": status.command, "commit": status.commit}
+    lines += [(title, printable(text)) for title, text in identity.items() if text]
     if job_stop := describe_job_stop(status):
         lines.append(("stopped", job_stop))
     if status.step >= 0:
@@ -77,10 +86,8 @@ def format_details(status: RunStatus, now: float, *, selection: str = "") -> str
             size += f", for {duration(now - status.formed)}"
     lines.append(("ranks", size))
 
-    restarts = f"{status.restarts_used}/{_format_max_restarts(status)}"
-    if status.restart_count > status.restarts_used:
-        restarts += f" since the last progress, {status.restart_count} in total"
-    lines.append(("restarts", restarts))
+    budget = f"{status.restarts_used}/{_format_max_restarts(status)} used since the last progress"
+    lines.append(("restarts", f"{status.restart_count} in total, {budget}"))
     if costs := status.costs.describe():
         lines.append(("costs", costs))
     lines += _with_title("idle", _idle_lines(status))
@@ -88,8 +95,8 @@ def format_details(status: RunStatus, now: float, *, selection: str = "") -> str
     if status.excluded_reserved_nodes and not ended:
         names = ", ".join(status.excluded_reserved_nodes)
         lines += _with_title("excluded", [f"nodes that the run still reserves: {names}", REPLACEMENT_ADVICE])
-    messages = [f"{time.strftime('%H:%M:%S', time.localtime(item.time))}  {item.text}" for item in status.messages]
-    lines += _with_title("messages", [line.splitlines()[0] for line in messages[-MESSAGE_LINES:]])
+    lines += _with_title("warnings", _message_lines(status.warnings))
+    lines += _with_title("messages", _message_lines(status.messages))
 
     driver = f"process {status.driver_pid} on {status.driver_address} (node {short_id(status.driver_node_id)})"
     if not status.driver_pid:  # The status was derived from a journal.
@@ -101,6 +108,11 @@ def format_details(status: RunStatus, now: float, *, selection: str = "") -> str
     more = f"raylaunch {f'report {selection}' if ended else f'stacks {status.run}'}, raylaunch logs {selection}"
     formatted_lines = [_truncate(f"{title:10}{text}") for title, text in lines]
     return "\n".join([*formatted_lines, f"journal   {status.journal}", f"more      {more}"])
+
+
+def _message_lines(messages: Sequence[StatusMessage]) -> list[str]:
+    lines = [f"{time.strftime('%H:%M:%S', time.localtime(item.time))}  {item.text}" for item in messages]
+    return [line.splitlines()[0] for line in lines[-MESSAGE_LINES:]]
 
 
 def _format_state(status: RunStatus, now: float) -> str:

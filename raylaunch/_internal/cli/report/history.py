@@ -13,6 +13,7 @@ from typing import Any
 
 from raylaunch._internal.cli.report import old_formats
 from raylaunch._internal.core.protocol import facts, record
+from raylaunch._internal.core.protocol.commands import Outcome
 from raylaunch._internal.core.protocol.facts import Saved, Stage
 from raylaunch._internal.core.protocol.record import Header
 from raylaunch._internal.core.system import shared_folders
@@ -39,6 +40,8 @@ class Submission:
     total_steps: int = 0
     #: The latest snapshot and checkpoint, or None if the program uses no `State`.
     saved: Saved | None = None
+    #: None if an earlier release has written the journal.
+    identity: facts.Identified | None = None
 
 
 @dataclass
@@ -89,6 +92,7 @@ class History:
         self.generations: list[GenerationRecord] = []
         self.failures: list[FailureRecord] = []
         self.exclusions: list[Exclusion] = []
+        self.warnings: list[facts.Warned] = []
         #: The last state of each node that the run has used, by node id.
         self.nodes: dict[str, facts.NodeChanged] = {}
         #: The reported steps, as pairs of a time and a step.
@@ -142,7 +146,8 @@ class History:
     def costs(self) -> Costs:
         """The costs of all submissions, without the time between them.
 
-        A step also counts as repeated if the previous submission had reached it. This assumes steps of equal length.
+        A step also counts as repeated if the previous submission had reached it, unless that submission has
+        succeeded. This assumes steps of equal length.
         """
         parts = [submission.costs for submission in self.submissions]
         setups = [part.setup_seconds for part in parts]
@@ -169,7 +174,8 @@ class History:
             repeated_steps += (part.repeated_steps or 0) + overlap
             repeated_seconds += (part.repeated_seconds or 0.0) + overlap_seconds
             new_seconds += seconds - overlap_seconds
-            reached = submission.step
+            has_succeeded = submission.finish is not None and submission.finish.outcome is Outcome.SUCCEEDED
+            reached = 0 if has_succeeded else submission.step
         goodput = new_seconds / costs.elapsed_seconds
         return replace(costs, repeated_steps=repeated_steps, repeated_seconds=repeated_seconds, goodput=goodput)
 
@@ -222,6 +228,10 @@ class _SubmissionReader:
             submission.began = fact.at - fact.ray_start_seconds
             submission.options = fact.options
             self._ray_start_seconds = fact.ray_start_seconds
+        elif isinstance(fact, facts.Identified):
+            submission.identity = fact
+        elif isinstance(fact, facts.Warned):
+            self._history.warnings.append(fact)
         elif isinstance(fact, facts.StageBegan):
             self._begin_stage(fact, prefix)
         elif isinstance(fact, facts.TrainingBegan):

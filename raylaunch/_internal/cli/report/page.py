@@ -94,6 +94,7 @@ def page(history: History, *, ask_cluster: bool = False, activity: str | None = 
         traceback=traceback,
         logs=logs,
         planned=_planned_change_rows(history),
+        warnings=_warning_rows(history),
         nodes=_node_rows(history),
         settings=_settings(run),
     )
@@ -325,6 +326,17 @@ def _planned_change_rows(history: History) -> list[Row]:
     return rows
 
 
+def _warning_rows(history: History) -> list[Row]:
+    """Return the latest warning of each kind, in the order of the kinds' first appearance."""
+    groups = defaultdict(list)
+    for warning in history.warnings:
+        groups[_mask_numbers(warning.text)].append(warning)
+    return [
+        {"warning": group[-1].text, "times": f"{len(group):,}", "last": _format_time(group[-1].at)}
+        for group in groups.values()
+    ]
+
+
 def _node_rows(history: History) -> list[Row]:
     """Return the nodes with failures or other events. Those with the most failures come first."""
     rows = []
@@ -345,14 +357,16 @@ def _node_rows(history: History) -> list[Row]:
 
 
 def _settings(run: Submission) -> dict[str, str]:
-    """Return the size, the resources, the restarts, the versions, and all options that differ from their defaults."""
+    """Return the command, the size, the resources, the restarts, the versions, and the options that aren't default."""
     options = run.options
     if not options:
         return {}
     default_spec = Options(use_gpu=options["use_gpu"], num_workers=tuple(options["num_workers"])).spec(run.header.run)
     defaults = json.loads(json.dumps(asdict(default_spec)))
     names = [option.name for option in fields(SharedOptions) if option.name not in ("max_restarts", "timeouts")]
+    identity = {} if run.identity is None else {"command": run.identity.command, "commit": run.identity.commit or None}
     settings = {
+        **identity,
         "num_workers": _format_range(options["num_workers"]),
         "resources_per_worker": options["resources_per_worker"],
         "max_restarts": "default" if options.get("has_default_restarts") else options["max_restarts"],

@@ -87,7 +87,7 @@ class Journal:
     def __init__(self, directory: str, run_id: str, program: str = "", *, secrets: Secrets = frozenset()) -> None:
         self.path = os.path.join(directory, JOURNAL_FILE)
         self._run_id = run_id
-        self._secrets = secrets
+        self.secrets = secrets
         self._file: BinaryIO | None = None
         self._disabled = False
         #: The batches that the writer thread has yet to write. None tells the thread to exit.
@@ -107,8 +107,8 @@ class Journal:
         if isinstance(event, (WorkerFailed, WorkerLost)):
             # Thousands of ranks may end at once, and most of their texts are empty or have no secret.
             ending = event.ending
-            message = ending.message and without_secrets(ending.message, self._secrets)
-            traceback = ending.traceback and without_secrets(ending.traceback, self._secrets)
+            message = ending.message and without_secrets(ending.message, self.secrets)
+            traceback = ending.traceback and without_secrets(ending.traceback, self.secrets)
             if (message, traceback) != (ending.message, ending.traceback):
                 event.ending = dataclasses.replace(ending, message=message, traceback=traceback)
 

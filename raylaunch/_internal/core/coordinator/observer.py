@@ -10,6 +10,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import asdict
 
+from raylaunch._internal.core.coordinator.decisions.gpu_memory import describe_halving
 from raylaunch._internal.core.coordinator.generation import Shortage
 from raylaunch._internal.core.coordinator.machine import Coordinator, Decision
 from raylaunch._internal.core.coordinator.root_cause import Incident
@@ -45,6 +46,7 @@ class ObservedCoordinator(Coordinator):
         exit_request = self.generation.exit_request
         ended_generation = self.generation.number
         earlier_incident = self.run.incidents.newest
+        earlier_limit = self.run.micro_batch_limit
         decision = super().handle(event)
         if decision.before is Phase.DONE:
             return decision
@@ -54,6 +56,9 @@ class ObservedCoordinator(Coordinator):
             incident = self.run.incidents.newest
             if incident is None or incident.generation != ended_generation:
                 stated.append(facts.Replanned(at=self.now, generation=ended_generation, reason=exit_request.reason))
+        if isinstance(event, events.StateUsed) and self.run.micro_batch_limit != earlier_limit:
+            reason = describe_halving(event.micro_batch_size)
+            stated.append(facts.Replanned(at=self.now, generation=ended_generation, reason=reason))
 
         has_changed = any(not isinstance(fact, facts.Stepped) for fact in stated)
         is_due = self.phase is Phase.DONE or self.now >= self._summarized_at + SUMMARY_INTERVAL

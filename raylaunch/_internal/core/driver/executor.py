@@ -427,6 +427,8 @@ class Executor:
         if message.topic:
             self._shown_topics.add(message.topic)
         logger.warning("%s", message.text)
+        for hooks in self.hooks:
+            hooks.after_message(message)
 
     def _on_event(self, event: AgentEvent) -> None:
         """Pass a message from an agent to the user, the plugins or the coordinator, depending on its type."""

@@ -79,6 +79,8 @@ class RunHooks:
     commands: Mapping[type, Callable[[Any], None]] = field(default_factory=dict)
     #: Handlers for messages from agents, by message type. An `Event` is passed on to the coordinator afterwards.
     messages: Mapping[type, Callable[[Any], None]] = field(default_factory=dict)
+    #: Called when a message has been logged for the user.
+    after_message: Callable[[UserMessage], None] = do_nothing
     #: Called before a generation's `Promote` commands are sent, with the worker ids and the node ids in rank order.
     before_generation: Callable[[Sequence[int], list[str]], None] = do_nothing
     #: Called after each batch of events, when the resulting commands have been dispatched.

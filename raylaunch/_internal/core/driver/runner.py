@@ -82,6 +82,7 @@ from raylaunch._internal.options.run_spec import RunSpec, plain
 from raylaunch._internal.options.spellings import given
 from raylaunch._internal.options.timeouts import DEFAULT_SAVE_SECONDS, StopLimits, Timeouts
 from raylaunch._internal.private_apis import ray_private
+from raylaunch._internal.text import function_name
 from raylaunch._result import RunResult
 from raylaunch._user_paths import local_path
 
@@ -158,6 +159,7 @@ def execute_run(
     with contextlib.ExitStack() as cleanup, contextlib.ExitStack() as on_error:
         cleanup.callback(flush_messages)
         runtime_env = cleanup.enter_context(upload_runtime_env(options.runtime_env))
+        train_fn_name = "" if options.train_fn is None else function_name(options.train_fn)
         # Plugins may keep the options until the next garbage collection, and the arguments may be large.
         options = replace(options, runtime_env=runtime_env, train_fn=None, args=(), kwargs=None)
         priority = priority_variables(environment, options)
@@ -189,6 +191,7 @@ def execute_run(
             environment=environment,
             priority=priority,
         )
+        config = replace(config, function_name=train_fn_name)
         for configure in driver_functions(config, "configure"):
             config = configure(config, options)
 

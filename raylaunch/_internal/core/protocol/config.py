@@ -64,6 +64,8 @@ class WorkerConfig:
     #: Selects the rank output that is forwarded to the console.
     logs: Logs = field(default_factory=Logs)
     command: RankCommand
+    #: The name of `train_fn`, for the run's record.
+    function_name: str = ""
     #: The name of the package that implements the workers, and whether they are Ray actors. See `WorkerPackage`.
     worker_package: str = ""
     actors: bool = False

@@ -61,6 +61,21 @@ class RunBegan(Fact):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Identified(Fact):
+    """The program's command line without its secrets, and its git commit if known. The last such fact counts."""
+
+    command: str
+    commit: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Warned(Fact):
+    """State, an integration or a node has shown a message on the driver's console."""
+
+    text: str
+
+
+@dataclass(frozen=True, kw_only=True)
 class StageBegan(Fact):
     """A generation has entered a stage. `world_size` is 0 until the generation has its ranks."""
 
@@ -92,7 +107,7 @@ class Stepped(Fact):
 
 @dataclass(frozen=True, kw_only=True)
 class Replanned(Fact):
-    """A planned change, such as growth, has ended a generation."""
+    """A planned change, such as growth or a smaller micro-batch, has ended a generation."""
 
     generation: int
     reason: str

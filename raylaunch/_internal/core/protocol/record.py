@@ -25,7 +25,7 @@ class Header:
     clock: float
     host: str
     user: str
-    #: The script that the ranks run, or else the driver's script. Arguments are omitted, as they may contain secrets.
+    #: The script that the ranks run, or else the driver's script. The fact `Identified` has the arguments.
     program: str
     #: The fingerprints of the run's secret variables. See `system/masking.py`.
     secrets: Sequence[str] = ()

@@ -14,7 +14,7 @@ import json
 import os
 import re
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 from urllib.parse import quote, quote_plus, unquote
 
@@ -77,6 +77,27 @@ def without_values(text: str, values: Iterable[Any]) -> str:
     for spelling in sorted(spellings, key=len, reverse=True):
         text = text.replace(spelling, "***")
     return without_url_passwords(text)
+
+
+def without_secret_options(words: Sequence[str]) -> list[str]:
+    """Return a command line with `***` for the values in `--api-key VALUE`, `--token=VALUE` and `db.password=VALUE`."""
+    masked = []
+    follows_secret_option = False
+    for word in words:
+        # A value may be an assignment itself, as in `--env=HF_TOKEN=VALUE`, or a shell's whole command line.
+        assignments = re.finditer(r"([\w.-]+)=|(--[\w.-]+) ", word)
+        secret = next((match for match in assignments if _is_secret_option(match[1] or match[2])), None)
+        if follows_secret_option and not word.startswith("--"):
+            masked.append("***")
+        else:
+            masked.append(word if secret is None else f"{word[: secret.end()]}***")
+        follows_secret_option = word.startswith("-") and "=" not in word and _is_secret_option(word)
+    return masked
+
+
+def _is_secret_option(name: str) -> bool:
+    variable = re.sub(r"[.-]", "_", f"_{name}")
+    return bool(_SECRET_NAME.search(variable) and not _LOCATION_NAME.search(variable))
 
 
 def without_url_passwords(text: str) -> str:

@@ -163,6 +163,11 @@ class RunStatus:
     driver_user: str = ""
     #: The submission id of the Ray job whose entry point has started the run. It is empty outside a Ray job.
     ray_job: str = ""
+    #: See `facts.Identified`.
+    command: str = ""
+    commit: str = ""
+    #: The latest messages of State, the integrations and the nodes, oldest first.
+    warnings: tuple[StatusMessage, ...] = ()
 
 
 def hooks() -> CoordinatorHooks[CoordinatorState]:

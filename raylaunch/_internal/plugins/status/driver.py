@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import ray
 import ray.exceptions
@@ -37,12 +37,10 @@ from raylaunch._internal.plugins.status.coordinator import (
     without_driver,
 )
 from raylaunch._internal.plugins.status.driver_metrics import set_gauges
+from raylaunch._internal.plugins.status.driver_notes import Notes
 from raylaunch._internal.plugins.status.releases import parse_status
 from raylaunch._internal.private_apis import ray_private
 from raylaunch._internal.text import shorten_for_json
-
-if TYPE_CHECKING:
-    from ray.actor import ActorHandle
 
 #: The shortest time between two status updates, in seconds.
 MIN_PUBLISH_INTERVAL = 1.0
@@ -86,11 +84,12 @@ class ActivityLine:
 class StatusPublisher:
     """Publishes the status of the run from background tasks on the driver's event loop."""
 
-    def __init__(self, coordinator: ActorHandle[Any], journal: str, show: Callable[[RunStatus], None]) -> None:
+    def __init__(self, driver: Driver, show: Callable[[RunStatus], None]) -> None:
         self._show = show
-        self._coordinator = coordinator
+        self._coordinator = driver.config.coordinator
+        self.notes = Notes(driver.journal, driver.config, on_change=self.schedule_update)
         self._driver_fields = {
-            "journal": journal,
+            "journal": driver.journal.path,
             "driver_node_id": ray.get_runtime_context().get_node_id(),
             "driver_address": ray.util.get_node_ip_address(),
             "driver_pid": os.getpid(),
@@ -165,7 +164,7 @@ class StatusPublisher:
             if status is None or is_outdated:
                 return
 
-            status = replace(status, written=time.time(), **self._driver_fields)
+            status = replace(status, written=time.time(), **self._driver_fields, **self.notes.status_fields())
             if self._metrics.rank is not None:
                 status = replace(status, metrics=self._metrics.values, metrics_rank=self._metrics.rank)
             if finish is not None:
@@ -269,13 +268,17 @@ def outcome_key(run: str) -> bytes:
 
 def hooks(driver: Driver) -> RunHooks:
     line = ActivityLine(driver.console.show_status_line)
-    publisher = StatusPublisher(driver.config.coordinator, journal=driver.journal.path, show=line.show)
+    publisher = StatusPublisher(driver, show=line.show)
+
+    async def publish() -> None:
+        await asyncio.gather(publisher.publish_changes(), publisher.notes.record_commit())
 
     def publish_end(finish: Finish) -> None:
         driver.start_task(publisher.end_run(finish))
 
     return RunHooks(
-        background=publisher.publish_changes,
+        background=publish,
+        after_message=publisher.notes.record_warning,
         messages={ReportBatch: publisher.record_metrics},
         after_decisions=publisher.schedule_update,
         commands={Finish: publish_end},

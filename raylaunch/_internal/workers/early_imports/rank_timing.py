@@ -15,7 +15,7 @@ from raylaunch._internal.workers.early_imports.rank_record import Record
 SLOW_SECONDS = 2.0
 #: The same limit for other ranks. It is higher, so that a mistake in the first step rarely adds this message.
 SLOW_SECONDS_WITHOUT_SPARE = 5.0
-_NEW_RANK = "this rank is new on its node, so no spare could know its imports"
+_NEW_RANK = "no spare had imported it, because none was ready, or because this rank is new on its node"
 _NO_STEP = (
     "the previous generation ended before its first step, which spares wait for. If it did train, but without a torch"
     " optimizer, call raylaunch.get_context().progress(step) in its loop"

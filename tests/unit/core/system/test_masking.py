@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import html
 import json
+import shlex
 from urllib.parse import quote, urlencode
 
 import pytest
 
-from raylaunch._internal.core.system.masking import find_secrets, without_secrets
+from raylaunch._internal.core.system.masking import find_secrets, without_secret_options, without_secrets
 
 
 @pytest.mark.parametrize(
@@ -84,3 +85,18 @@ def test_a_urls_password_is_masked_on_its_own_whatever_the_variables_name():
 def test_a_url_without_a_password_is_kept(text):
     assert not find_secrets({"URL": text})
     assert without_secrets(text, frozenset()) == text
+
+
+@pytest.mark.parametrize(
+    ("line", "shown"),
+    [
+        ("--api-key hunter22 data", "--api-key *** data"),
+        ("--hub_token=hunter22 --max_tokens=5", "--hub_token=*** --max_tokens=5"),
+        ("+wandb.api_key=hunter22 tokenizer=gpt2", "+wandb.api_key=*** tokenizer=gpt2"),
+        ("--env=HF_TOKEN=hunter22 --pass hunter22", "--env=HF_TOKEN=*** --pass ***"),
+        ("--use-auth-token --rate 3 --key-file id.pem", "--use-auth-token --rate 3 --key-file id.pem"),
+        ("-c 'train --password hunter22 --rate 3'", "-c 'train --password ***'"),
+    ],
+)
+def test_the_value_of_a_secret_option_is_masked(line, shown):
+    assert without_secret_options(shlex.split(line)) == shlex.split(shown)

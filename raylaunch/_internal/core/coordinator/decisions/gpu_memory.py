@@ -20,10 +20,13 @@ def halve_micro_batch(state: CoordinatorState, event: StateUsed) -> None:
         return
 
     state.run.micro_batch_limit = halved(size)
-    state.log(
-        f"generation {event.generation} ended: a step ran out of GPU memory with micro-batches of {size} samples;"
-        f" re-forming with at most {halved(size)}, and the same global batch",
-        Level.WARNING,
-    )
+    state.log(f"generation {event.generation} ended: {describe_halving(size)}", Level.WARNING)
     failures.end_generation(state)
     formation.begin_rendezvous(state)
+
+
+def describe_halving(size: int) -> str:
+    return (
+        f"a step ran out of GPU memory with micro-batches of {size} samples; re-forming with at most {halved(size)},"
+        " and the same global batch"
+    )

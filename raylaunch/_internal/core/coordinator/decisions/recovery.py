@@ -101,8 +101,7 @@ def warn_if_started_over(state: CoordinatorState) -> None:
     else:
         advice = (
             "To resume, save checkpoints with the optimizer's state, and load the newest at the start. If a script"
-            " takes it as an argument, pass for example '--resume={latest:out/checkpoint-*}'. For"
-            " torchtune, give resume_from_checkpoint such a placeholder for out/recipe_state/recipe_state.pt"
+            " takes it as an argument, pass for example '--resume={latest:out/checkpoint-*}'"
         )
     loss = f"{plural(lost_steps, 'step was', 'steps were')} lost"
     subject = "the program's optimizer" if event.source is StepSource.OPTIMIZER else "the program"
