@@ -22,16 +22,22 @@ WORKSTATION := $(CUDA_VENV)/bin/python -m tests.cuda.workstation
 INSTALLATION := $(BIN)/pip install --disable-pip-version-check --no-compile -c constraints.txt
 CUDA_INSTALLATION := $(CUDA_VENV)/bin/pip install --disable-pip-version-check --no-compile -c $(CUDA_VENV)/constraints.txt
 
-# Two test files run at a time, in the order of tests/conftest.py, which lets them share clusters.
+# Test files run in parallel, in the order of tests/conftest.py, which lets them share clusters.
 # After the crash of a test process, pytest-xdist 3.8 would start another process, and then wait forever.
-PARALLEL := -n 2 --dist loadfile --no-loadscope-reorder --max-worker-restart=0 --durations=10
+BY_FILE := --dist loadfile --no-loadscope-reorder --max-worker-restart=0 --durations=10
+# At most two clusters run at a time.
+PARALLEL := -n 2 $(BY_FILE)
 PYTEST := $(BIN)/pytest $(PARALLEL)
+# The unit tests get a process for each core, up to eight, because each process collects all tests and imports torch.
+# pytest-xdist's `-n auto` ignores the affinity if psutil is installed, and nproc obeys OMP_NUM_THREADS.
+CORES ?= $(shell env -u OMP_NUM_THREADS nproc)
+UNIT_PYTEST = $(BIN)/pytest -n $(CORES) --maxprocesses=8 $(BY_FILE)
 # Each target runs its tests of the first tier. With NIGHTLY=1, the target also runs its tests with the mark `nightly`.
 TIER := $(if $(NIGHTLY),(nightly or not nightly),not nightly)
 # tests/gpu has no tiers. It has few files with long tests, so its tests are distributed one by one.
 GPU_PYTEST := $(CUDA_VENV)/bin/pytest --dist load --maxschedchunk=1 --max-worker-restart=0 tests/gpu
 
-.PHONY: help demo examples test test-integration test-all test-hosts test-slurm slurm-packages test-s3 test-cuda test-gpu install-gpu-tests test-beside-gpus soak test-frameworks matrix bench bench-gpu lint types docs test-dist clean
+.PHONY: help demo examples test test-slow test-integration test-all test-hosts test-slurm slurm-packages test-s3 test-cuda test-gpu install-gpu-tests test-beside-gpus soak test-frameworks matrix bench bench-gpu lint types docs test-dist clean
 
 help:
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 19
@@ -93,14 +99,17 @@ examples: $(READY)
 	$(BIN)/python examples/elastic_launcher.py --eager
 	$(BIN)/python examples/hangs_and_drains.py
 
-test: $(READY)  ## the unit tests, and the integration tests of the specification
-	$(PYTEST) -m "(spec or not integration) and not frameworks and $(TIER)"
+test: $(READY)  ## the integration tests of the specification, and the quick unit tests
+	$(UNIT_PYTEST) -m "(spec or not (integration or slow)) and not frameworks and $(TIER)"
+
+test-slow: $(READY)  ## the other unit tests, most of which start processes
+	$(UNIT_PYTEST) -m "slow and not integration and not frameworks and $(TIER)"
 
 test-integration: $(READY)  ## the other tests on a local cluster: each kind of failure once
 	$(PYTEST) -m "integration and not spec and not frameworks and $(TIER)"
 
 test-all:  ## both tiers of all tests, and the examples: needs root, gcc and micromamba, over three hours on 2 cores
-	$(MAKE) --keep-going NIGHTLY=1 test test-integration test-dist test-hosts test-slurm test-s3 test-cuda test-beside-gpus demo examples test-frameworks
+	$(MAKE) --keep-going NIGHTLY=1 test test-slow test-integration test-dist test-hosts test-slurm test-s3 test-cuda test-beside-gpus demo examples test-frameworks
 	$(BIN)/python -m benchmarks.scale --nodes 10 --json
 
 # One of these tests measures how long a recovery takes, so nothing else may run beside them.
@@ -141,7 +150,7 @@ install-gpu-tests: $(GPU_READY)  ## only install what test-gpu needs, for exampl
 WITH_CUDA_BUILD := BIN=$(CUDA_VENV)/bin NIGHTLY= --old-file=$(READY) --old-file=$(DEMO_READY)
 test-beside-gpus: $(CUDA_READY)
 	env -u CUDA_VISIBLE_DEVICES $(WORKSTATION) 1 $(MAKE) $(WITH_CUDA_BUILD) examples
-	env -u CUDA_VISIBLE_DEVICES $(WORKSTATION) 2 $(MAKE) $(WITH_CUDA_BUILD) test
+	env -u CUDA_VISIBLE_DEVICES $(WORKSTATION) 2 $(MAKE) $(WITH_CUDA_BUILD) test test-slow
 	CUDA_VISIBLE_DEVICES=5,3 $(WORKSTATION) 8 $(MAKE) $(WITH_CUDA_BUILD) demo
 
 SCHEDULES ?= 1000000

@@ -47,15 +47,19 @@ os.environ["RAYLAUNCH_METADATA_ADDRESS"] = "127.0.0.1:1"
 #: The clusters, in the order in which the tests on them run.
 CLUSTERS = ("one_node", "two_nodes", "changing_nodes", "gpu_node")
 INTEGRATION_TESTS = Path(__file__).with_name("integration")
+#: These fixtures start a forkserver or an S3 server, so their tests are `slow`.
+SLOW_FIXTURES = {"forked_ranks", "project", "s3_server"}
 
 
 @pytest.hookimpl(tryfirst=True)  # The marks must exist before pytest selects tests by them.
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the tests that need a cluster, and run the tests on the same cluster one after another."""
+    """Mark the tests that need a cluster or a server, and run the tests on the same cluster one after another."""
     for item in items:
         fixtures = getattr(item, "fixturenames", ())
         if "clusters" in fixtures or INTEGRATION_TESTS in item.path.parents:
             item.add_marker(pytest.mark.integration)
+        elif SLOW_FIXTURES.intersection(fixtures):
+            item.add_marker(pytest.mark.slow)
     items.sort(key=_cluster_order)
 
 

@@ -22,7 +22,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, types, docs, test-dist, test, test-integration, test-hosts, test-slurm, demo, test-cuda, test-frameworks]
+        stage: [lint, types, docs, test-dist, test, test-slow, test-integration, test-hosts, test-slurm, demo, test-cuda, test-frameworks]
     env:
       # By default, pip installs torch's CUDA build, which only test-cuda needs. If this repository variable names an
       # index with the CPU builds, pip prefers them. pip ignores the setting if it is empty.

@@ -56,6 +56,7 @@ def options_of(command: str) -> set[str]:
     return set(re.findall(r"--[a-z][a-z-]+", shown.getvalue()))
 
 
+@pytest.mark.slow
 def test_commands_and_options_in_messages_exist():
     texts = sentences()
     lines = [

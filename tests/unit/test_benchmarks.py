@@ -31,6 +31,7 @@ def cells(samples: list[Sample]) -> list[str]:
     return [cell.strip() for cell in line.split("|")[2:-1]]
 
 
+@pytest.mark.slow
 def test_the_documentation_shows_the_simulation_of_the_current_pace() -> None:
     page = Path(ROOT, "benchmarks/README.md").read_text()
     assert "\n".join(lost_time.table()) in page

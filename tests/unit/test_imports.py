@@ -54,6 +54,7 @@ def test_importing_loads_neither_torch_nor_ray_nor_numpy() -> None:
     assert not {"torch", "ray", "numpy"} & set(json.loads(out))
 
 
+@pytest.mark.slow
 def test_a_run_of_actors_does_not_import_the_forks() -> None:
     program = """
 import sys
@@ -67,6 +68,7 @@ assert "raylaunch._internal.workers.forks" not in sys.modules
     subprocess.run([sys.executable, "-c", program], check=True, cwd=os.sep)
 
 
+@pytest.mark.slow
 def test_the_coordinators_tests_load_neither_torch_nor_ray() -> None:
     """Collecting these tests imports their modules, the simulator and the fixtures."""
     command = [
@@ -133,6 +135,7 @@ def test_no_two_plugins_import_each_other() -> None:
     TopologicalSorter(graph).prepare()  # raises CycleError
 
 
+@pytest.mark.slow
 def test_imports_have_no_cycles() -> None:
     """This includes imports under TYPE_CHECKING and inside functions."""
     names = {".".join(path.relative_to(ROOT).with_suffix("").parts): path for path in PACKAGE.rglob("*.py")}
@@ -144,6 +147,7 @@ def test_imports_have_no_cycles() -> None:
     TopologicalSorter(graph).prepare()  # raises CycleError
 
 
+@pytest.mark.slow
 def test_no_module_imports_a_test_module() -> None:
     """Code that several test modules share belongs in a helper module, or in a conftest.py."""
     test_module = re.compile(r"tests(\.\w+)*\.test_")

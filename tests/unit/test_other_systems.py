@@ -56,6 +56,7 @@ def test_a_function_is_refused(program):
     assert "ConfigError: raylaunch runs only on Linux" in error_lines(program)[-1]
 
 
+@pytest.mark.slow
 def test_elastic_launch_is_refused():
     program = "from raylaunch.torchrun import *; elastic_launch(LaunchConfig(1, 1, 1), print)()"
     lines = error_lines(program, before="import psutil, torch.distributed.launcher.api")
@@ -98,6 +99,7 @@ def error_on_a_mac(program: str, *, before: str = "") -> str:
     return done.stderr.splitlines()[-1]
 
 
+@pytest.mark.slow
 def test_a_library_is_refused_on_a_mac():
     program = "from raylaunch import State, _client, distutils; _client.connect(num_workers=2)"
     assert "ConfigError: raylaunch runs only on Linux" in error_on_a_mac(program)

@@ -198,6 +198,7 @@ def command(*arguments: str, **options: object) -> subprocess.CompletedProcess[s
     )
 
 
+@pytest.mark.slow
 def test_the_command_and_the_module_are_the_same() -> None:
     """The installed script, and `python -m raylaunch`."""
     installed = command(str(Path(sys.executable).with_name("raylaunch")), "--version")

@@ -43,6 +43,7 @@ show()
 """
 
 
+@pytest.mark.slow
 def test_the_flight_recorder_says_who_waits_for_what(tmp_path: Path):
     ranks = [
         subprocess.Popen(
@@ -135,6 +136,7 @@ for variables in (defaults, settings):
 """
 
 
+@pytest.mark.slow
 def test_other_machines_get_the_users_compiler_caches_but_not_torchs_defaults(tmp_path):
     env = {name: value for name, value in os.environ.items() if not name.endswith("_CACHE_DIR")}
     line = [sys.executable, "-c", COPIES_CACHES]

@@ -92,6 +92,7 @@ def test_the_pattern_for_the_latest_checkpoint(spelling, home):
     assert [match.path for match in matches] == [f"{home}/a b/step-7"]
 
 
+@pytest.mark.slow
 def test_a_function_is_refused_in_a_deleted_working_directory():
     program = "import os, raylaunch; os.rmdir(os.getcwd()); raylaunch.run(print)"
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)

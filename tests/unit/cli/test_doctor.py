@@ -168,6 +168,7 @@ def test_a_python_that_says_nothing_is_reported(monkeypatch):
     assert "exit code 1" in _ask_torch()[0]
 
 
+@pytest.mark.slow
 def test_the_limit_on_locked_memory_is_read(python):
     program = """
 import os, resource
@@ -193,6 +194,7 @@ def test_the_address_for_jobs_gets_the_command_for_a_job(monkeypatch, capsys, ad
     assert f"ray job submit --address {address}" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_the_doctor_ends_in_time():
     program = """
 import time

@@ -67,6 +67,7 @@ def test_a_progress_bar_is_one_line(tmp_path, folder):
     assert shown(tmp_path, 9, "50%")["stderr"] == b""
 
 
+@pytest.mark.slow
 def test_a_search_reaches_the_beginning_of_a_large_file_with_little_memory(tmp_path, folder):
     with (folder / "stdout.log").open("wb") as file:
         file.write(b"found first\n")

@@ -101,6 +101,7 @@ def test_impossible_calls_are_refused_as_on_a_cluster():
         launcher(lambda x: x)
 
 
+@pytest.mark.slow
 def test_a_breakpoint_is_pdb_on_the_terminal(monkeypatch):
     """Ray isn't imported for it, nor for the launch."""
     monkeypatch.delenv("PYTHONBREAKPOINT", raising=False)  # An earlier test's `ray.init` may have set this variable.

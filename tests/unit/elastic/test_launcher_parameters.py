@@ -255,5 +255,6 @@ for devices in ("cpu", "auto"):  # With "auto", the launcher connects earlier, t
 """
 
 
+@pytest.mark.slow
 def test_a_launcher_that_expects_other_launchers_does_not_train_alone(empty_machine):
     subprocess.run([sys.executable, "-c", LAUNCHES_ON_ONE_OF_SEVERAL_NODES], check=True)

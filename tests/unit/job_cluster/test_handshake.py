@@ -65,6 +65,7 @@ def is_closed(connection):
     return bool(readable)
 
 
+@pytest.mark.slow
 def test_a_follower_gets_in_although_strangers_exceed_the_limit_of_connections(head, monkeypatch):
     monkeypatch.setattr(handshake, "LINE_TIMEOUT", 1000.0)
     with contextlib.ExitStack() as stack:

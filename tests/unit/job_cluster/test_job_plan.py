@@ -262,6 +262,7 @@ def test_a_launcher_has_separate_limits_for_exiting_and_for_saving(flags, second
     assert (job.stop_seconds, job.save_seconds) == seconds
 
 
+@pytest.mark.slow
 def test_elastic_launch_does_not_train_alone(empty_machine):
     program = (
         "from raylaunch.torchrun import LaunchConfig, elastic_launch\n"

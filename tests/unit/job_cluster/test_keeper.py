@@ -24,6 +24,7 @@ if os.fork() == 0:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["keeper.close()", "os.kill(os.getpid(), 9)"])
 def test_a_fork_of_the_owner_does_not_keep_the_processes_alive(tmp_path, ending):
     with (

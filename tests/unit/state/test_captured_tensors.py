@@ -54,6 +54,7 @@ def train(path, total, *, uses_graph, order=("first", "second")):
     return torch.cat([torch.cat([weight, optimizer.state[weight]["momentum_buffer"]]) for weight in model.values()])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [("first", "second"), ("second", "first")])
 @pytest.mark.parametrize("began_with_graph", [False, True])
 def test_a_graph_continues_with_the_saved_momentum_and_rate(tmp_path, caplog, began_with_graph, order):
@@ -93,6 +94,7 @@ def train_with_capture_below(path, total, *, uses_graph):
     return torch.cat([weight, optimizer.state[weight]["momentum_buffer"]])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("began_with_graph", [False, True])
 def test_a_graph_may_be_captured_below_the_state(tmp_path, began_with_graph):
     expected = train_with_capture_below(tmp_path / "whole", 8, uses_graph=False)
@@ -128,6 +130,7 @@ def test_two_saved_tensors_never_share_one_tensor_of_the_set_up(tmp_path):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("convert", [torch.clone, float])
 def test_a_constant_of_the_program_is_not_overwritten_if_the_loop_replaces_it(tmp_path, convert):
     def train(path, total):

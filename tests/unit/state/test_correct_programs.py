@@ -40,6 +40,7 @@ def harness_for(tmp_path_factory):
         yield start
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("package", "program", "way"), CASES)
 def test_a_correct_program_gets_the_weights_of_its_undisturbed_run(harness_for, package, program, way):
     verdict = harness_for(package).judge(program, way)

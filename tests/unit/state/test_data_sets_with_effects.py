@@ -518,6 +518,7 @@ def job(path, create, *, epochs, deletes):
     return samples
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("is_warm", "deletes"),
     [

@@ -37,6 +37,7 @@ def count_until(total, path, kind, depth):
     return resumed_count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "depth"), [("lists", 100), ("dicts", 170)])
 def test_a_deep_entry_resumes(tmp_path, kind, depth):
     assert [count_until(total, tmp_path, kind, depth) for total in (2, 3)] == [0, 2]

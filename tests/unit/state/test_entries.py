@@ -375,6 +375,7 @@ def a_frozen_base():
     return Training(entries, lambda *_: descend(model, optimizer), lambda _: model, {"skip_frozen": ["model"]})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("build", TRAININGS, ids=lambda build: build.__name__)
 def test_a_resumed_training_equals_the_undisturbed_one(tmp_path, caplog, build):
     expected = train(build, tmp_path / "undisturbed")
@@ -407,6 +408,7 @@ def test_the_classes_of_a_script_are_those_of_the_new_process(tmp_path):
     assert printed.split() == ["6", "True"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("build", TRAININGS, ids=lambda build: build.__name__)
 def test_entries_that_are_added_before_the_loop_are_restored_or_refused(tmp_path, caplog, build):
     def train_with_late_entries(total):
@@ -690,6 +692,7 @@ def test_a_replaced_module_is_reported(tmp_path, caplog):
 # -- wrappers, and frozen parameters ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_another_memory_format_and_a_compiled_model_continue_a_training(tmp_path):
     compiled = functools.partial(torch.compile, backend="eager")
 

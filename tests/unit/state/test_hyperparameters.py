@@ -57,6 +57,7 @@ def train(path, total, *, schedule=None, rate=0.1, is_late=False, fails_at=None,
     return values
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_late", [False, True], ids=["initial", "late"])
 @pytest.mark.parametrize("name", mostly_nightly(SCHEDULES))
 def test_a_schedule_resumes_and_is_extended_only_on_request(tmp_path, caplog, name, is_late):

@@ -88,6 +88,7 @@ def read(path, dataset, *, loop="epochs", fails_at=None, change=lambda _: None, 
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loop", ["epochs", "steps"])
 @pytest.mark.parametrize("name", SAMPLERS)
 def test_a_sampler_resumes_exactly(tmp_path, monkeypatch, caplog, name, loop):
@@ -195,6 +196,7 @@ def test_ranks_divide_the_batches_of_one_sampler_and_resume_at_another_size(clus
     assert read(tmp_path / "run", range(9), batch_sampler=Buckets()) == expected[5:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loop", ["epochs", "steps"])
 def test_workers_follow_a_data_set_that_grows_and_shrinks(loop):
     epochs = [range(6), range(10, 18), range(20, 24)]
@@ -207,6 +209,7 @@ def test_workers_follow_a_data_set_that_grows_and_shrinks(loop):
     assert list(itertools.chain(*seen)) == list(itertools.chain(*epochs))
 
 
+@pytest.mark.slow
 def test_workers_see_a_change_after_a_batch_that_spans_two_epochs(tmp_path):
     def attempt(path, **options):
         subset = Subset(range(99), range(11))
@@ -255,6 +258,7 @@ def test_two_loaders_shuffle_independently():
             assert not next(first).equal(next(second))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("convert", [lambda indices: indices, list, np.array, torch.tensor])
 def test_another_split_in_a_new_run_is_refused(tmp_path, convert):
     first, second = (Subset(Subset(range(10), convert(range(start, start + 9))), range(9)) for start in (0, 1))
@@ -297,6 +301,7 @@ class OwnGenerator:
         return iter(sorted(range(9), key=lambda _: self.generator.random()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "create", [random.Random, np.random.default_rng, np.random.RandomState, torch.Generator().manual_seed]
 )

@@ -44,6 +44,7 @@ def fails_at(number):
     return point
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loop", mostly_nightly(LOOPS), ids=lambda loop: loop.__name__)
 def test_a_loop_that_fails_again_and_again_equals_the_undisturbed_one(tmp_path, caplog, loop):
     """Each attempt fails at another distance from its start, until an attempt reaches the end."""
@@ -55,6 +56,7 @@ def test_a_loop_that_fails_again_and_again_equals_the_undisturbed_one(tmp_path, 
     assert all("already complete" in message or "save()" in message for message in said(caplog))
 
 
+@pytest.mark.slow
 def test_a_complete_loop_is_skipped_with_a_message_unless_its_total_has_changed(tmp_path, caplog):
     def run(path, epochs):
         return epochs_with_evaluation(lambda _: None, path=tmp_path / path, epochs=epochs)
@@ -64,6 +66,7 @@ def test_a_complete_loop_is_skipped_with_a_message_unless_its_total_has_changed(
     assert run("extended", 3) == run("undisturbed", 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("breaks", ["before the step", "after the step"])
 def test_a_training_continues_exactly_after_a_break_and_a_new_total(tmp_path, breaks):
     def run(path, total, stop=None):
@@ -83,6 +86,7 @@ def test_a_training_continues_exactly_after_a_break_and_a_new_total(tmp_path, br
     assert run("stopped", 6) == run("undisturbed", 6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["close", "save"])
 def test_an_early_stop_in_a_shortened_epoch_is_final_and_can_be_extended(tmp_path, ending):
     def run(path, total, *, stops):
@@ -159,6 +163,7 @@ def test_a_failed_function_gets_no_advice_about_break(tmp_path, caplog, monkeypa
     assert "close()" not in caplog.text
 
 
+@pytest.mark.slow
 def test_a_failed_script_gets_no_advice_about_break(tmp_path, python):
     script = """
 import sys, raylaunch
@@ -288,6 +293,7 @@ def set_offset(_worker):
     get_worker_info().dataset.offset += 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("context", ["fork", "spawn"])
 def test_the_arguments_of_a_data_loader_work(context):
     options = {"num_workers": 1, "worker_init_fn": set_offset, "persistent_workers": True, "collate_fn": tuple}
@@ -312,6 +318,7 @@ def test_an_epoch_drops_its_incomplete_step_and_the_index_continues_after_a_resu
     assert indices()[:5] == [(0, 1, 2), (0, 1, 3), (0, 2, 4), (0, 2, 5), (1, 3, 0)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [{"dataset": range(21)}, {"seed": 4321}, {"global_batch_size": 4}])
 def test_a_changed_loader_is_refused_unless_it_is_accepted(tmp_path, caplog, change):
     def samples(total, ignore_warnings=(), **change):

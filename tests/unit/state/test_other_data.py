@@ -60,6 +60,7 @@ def train(path, dataset, *, total=2, batch_size=2, entries=None, **options):
     return state.step
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("value", "rows", "batch_size"), [(2, 8, 2), (1, 9, 2), (1, 8, 4)])
 def test_another_experiment_is_refused_unless_it_is_accepted(tmp_path, value, rows, batch_size):
     train(tmp_path, TensorDataset(torch.full([8], 1)))
@@ -70,6 +71,7 @@ def test_another_experiment_is_refused_unless_it_is_accepted(tmp_path, value, ro
     assert train(tmp_path, other, total=4, batch_size=batch_size) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("full", "width"), [(torch.full, 1), (np.full, 1), (np.full, 1100)])
 def test_an_uninitialized_cache_is_not_other_data(tmp_path, full, width):
     def create(*, garbage, first=0):
@@ -82,6 +84,7 @@ def test_an_uninitialized_cache_is_not_other_data(tmp_path, full, width):
     assert train(tmp_path, create(garbage=-3), total=4) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moved", ["copy/images", "{}/my images", "{}/images"])
 def test_the_same_files_in_another_directory_are_not_other_data(tmp_path, monkeypatch, moved):
     def list_files(directory):

@@ -46,6 +46,7 @@ def train(path, *, data=range(8), epochs=2, pause_at=None, entries=None, above=N
     return batches
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -73,6 +74,7 @@ def test_another_drop_last_is_refused(tmp_path):
         train(tmp_path, data=range(7), drop_last=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["above", "below"])
 @pytest.mark.parametrize("is_entry", [False, True])
 def test_the_loop_may_change_the_weights_of_a_sampler(tmp_path, place, is_entry):

@@ -30,6 +30,7 @@ def train(path, *, total=5, stops_at=None, **options):
     return trained, state["count"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fails_at", [(), (10,), (10, 12), (13,)])
 def test_the_recipe_continues_as_if_state_had_trained_all_epochs(tmp_path, monkeypatch, fails_at):
     """The batches are the same at any seed and nothing drops out, so the first epochs needn't use State."""
@@ -69,6 +70,7 @@ def test_first_step_replaces_the_counted_steps(tmp_path):
     assert [(epoch, step) for epoch, step, _ in trained] == [(4, 100), (4, 101), (4, 102)]
 
 
+@pytest.mark.slow
 def test_a_program_that_keeps_its_own_checkpoints_continues_from_the_later_one(tmp_path, caplog):
     whole, _ = train(tmp_path / "whole")
     train(tmp_path, first_epoch=1, stops_at=5)

@@ -42,6 +42,7 @@ def kinds(path):
     return [(checkpoint.step, checkpoint.kind) for checkpoint in State.checkpoints(path)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(150), pytest.param(range(150, 2000), marks=pytest.mark.nightly)])
 def test_no_schedule_of_retries_intruders_kills_and_copies_harms_the_owner(seeds):
     assert find_violations("core", seeds) == {}

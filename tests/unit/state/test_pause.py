@@ -44,6 +44,7 @@ def train_steps(path, should_break=lambda _: False):
     return trainer.export(state, lambda _: None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause_at", [6, 7, 8], ids=["in an epoch", "in its last step", "in its epilogue"])
 def test_the_next_job_continues(tmp_path, pause_at):
     assert job(tmp_path / "run", pause_at) == "paused"
@@ -70,6 +71,7 @@ def test_one_rank_cannot_pause_alone(cluster, tmp_path):
     assert "pause()" in error_of(cluster.run("aa", train_steps, tmp_path / "run", pauses_on_rank_0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("breaks", [False, True])
 def test_a_paused_loop_over_steps_is_not_complete(tmp_path, breaks):
     with pytest.raises(PlannedExit):
@@ -78,6 +80,7 @@ def test_a_paused_loop_over_steps_is_not_complete(tmp_path, breaks):
     assert train_steps(tmp_path / "run") == train_steps(tmp_path / "undisturbed")
 
 
+@pytest.mark.slow
 def test_epochs_that_end_early_pause_above_the_loader(tmp_path):
     def train(path, pauses=""):
         trainer = Trainer()

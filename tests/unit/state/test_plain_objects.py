@@ -98,6 +98,7 @@ def changes_above_the_inner_loop(training):
     return controller.meter.total
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "program", [nested_objects, a_deleted_attribute, an_object_that_holds_the_training, changes_above_the_inner_loop]
 )

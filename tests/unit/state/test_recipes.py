@@ -37,7 +37,7 @@ from tests.helpers.trainings import InjectedError
 from tests.unit.state.loops import IGNORE_LOOP_WARNINGS
 from tests.unit.state.observations import said
 
-pytestmark = IGNORE_LOOP_WARNINGS
+pytestmark = [pytest.mark.slow, *IGNORE_LOOP_WARNINGS]
 
 
 # -- the guide's code blocks -----------------------------------------------------------------------------------------

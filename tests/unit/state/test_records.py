@@ -76,6 +76,7 @@ def test_a_template_that_fails_its_trial_is_not_used(tensors, monkeypatch):
     require_torch_to_load(tensors)
 
 
+@pytest.mark.slow
 def test_each_record_is_read_whatever_the_layout_of_its_target(tensors):
     stream, spans = written(tensors)
     reader = records.RecordReader()
@@ -85,6 +86,7 @@ def test_each_record_is_read_whatever_the_layout_of_its_target(tensors):
             assert is_same(reader.read(stream, span, out=out), tensor)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "setting", [{"save.compute_crc32": False}, {"save.storage_alignment": 4096}, {"load.mmap": True}], ids=str
 )

@@ -24,7 +24,7 @@ from tests.helpers.tiers import mostly_nightly
 from tests.unit.state.loops import IGNORE_LOOP_WARNINGS
 from tests.unit.state.observations import said
 
-pytestmark = IGNORE_LOOP_WARNINGS
+pytestmark = [pytest.mark.slow, *IGNORE_LOOP_WARNINGS]
 
 
 def train(training, state=None, after_step=lambda: None):

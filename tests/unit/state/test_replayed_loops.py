@@ -198,6 +198,7 @@ def train(above, step, below, set_up="", *, path=None, pauses=()):
     return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "parts", [pytest.param(parts, id=name, marks=() if name in QUICK else pytest.mark.nightly) for name, *parts in ROWS]
 )

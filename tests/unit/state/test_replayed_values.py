@@ -111,6 +111,7 @@ def store_copy(state, epoch):
     state["average"].stored = torch.ones(1, requires_grad=True) * state.step
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "prologue",
     mostly_nightly(

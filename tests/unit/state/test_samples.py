@@ -28,6 +28,8 @@ import raylaunch
 from raylaunch import StateError
 from raylaunch.state._checks.experiment import data, samples, sandbox, system_calls
 
+pytestmark = pytest.mark.slow
+
 ROWS = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
 
 

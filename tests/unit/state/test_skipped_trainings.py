@@ -29,6 +29,7 @@ def train(path, *, total=10, save_at=(), break_at=None, pause_at=None, **options
     return state.step, weight.item()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restart_count", ["0", "1"])
 def test_save_and_break_is_announced_and_then_refused(tmp_path, caplog, monkeypatch, restart_count):
     result = train(tmp_path, save_at=[2], break_at=2)
@@ -43,6 +44,7 @@ def test_save_and_break_is_announced_and_then_refused(tmp_path, caplog, monkeypa
     assert train(tmp_path, total=11, break_at=9) == train(tmp_path, total=11) == train(None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("save_at", "break_at"), [([1], 2), ([9], 9)], ids=["an earlier save", "the last step"])
 def test_another_break_is_skipped(tmp_path, caplog, save_at, break_at):
     result = train(tmp_path, save_at=save_at, break_at=break_at)

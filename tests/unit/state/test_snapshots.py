@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -26,6 +27,7 @@ def parts_of(nodes: list[int], step: int, rank: int, *, own: bool, mirror: bool)
     return [(node, label), (node, shared)] * own + ([(nodes[mirror_targets(nodes)[rank]], label)] if mirror else [])
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(1, 3), min_size=2, max_size=5), st.data())
 def test_a_committed_step_survives_the_loss_of_any_node(sizes, data):
     """Step 2 is committed. Step 3 is overwriting the slot of step 1."""

@@ -202,6 +202,7 @@ def test_a_step_may_take_fewer_global_batches_if_they_grow_with_the_world_size(c
     assert sorted(first + second) == list(range(16, 24))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mistake", "micro_batch_size", "advice"),
     [("break", 2, "Move the break"), ("update", 2, "Move optimizer"), ("update", 4, "Move optimizer")],
@@ -254,6 +255,7 @@ def test_a_step_without_tokens_has_no_batches():
     assert pairs == [[], [(3, 0), (3, 1)]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("length", "limit"), [(6, 3), (1000, 100)])
 def test_a_training_without_tokens_is_refused(tmp_path, length, limit):
     def train(data):

@@ -51,6 +51,7 @@ def backdate(folder):
     return modification_times(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loop", ["steps", "epochs"])
 @pytest.mark.parametrize("history", SAVED_STEPS)
 def test_the_path_stays_untouched(tmp_path, caplog, loop, history):
@@ -64,6 +65,7 @@ def test_the_path_stays_untouched(tmp_path, caplog, loop, history):
     assert program(path, loop, 2) == (4, 4)
 
 
+@pytest.mark.slow
 def test_the_path_may_be_read_only(tmp_path, caplog):
     with mounted_disk(tmp_path) as disk:
         for history in SAVED_STEPS:

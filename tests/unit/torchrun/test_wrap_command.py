@@ -107,6 +107,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shell", "trap", "send"),
     [("bash", True, os.kill), ("sh", True, os.kill), ("sh", False, os.kill), ("bash", False, os.killpg)],

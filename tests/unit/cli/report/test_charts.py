@@ -85,6 +85,7 @@ def without_gaps(values: Iterable[float | None]) -> list[float]:
     return [value for value in values if value is not None]
 
 
+@pytest.mark.slow
 def test_interruptions_are_marked_at_their_steps_and_repeated_steps_are_set_apart(journal: str):
     ends = [generation.step for generation in History(journal).generations]
     starts = [0, 1000, 2500, ends[2]]
@@ -208,6 +209,7 @@ def test_other_values_are_listed_and_all_texts_are_escaped(journal: str):
     assert markup in html.unescape(text)
 
 
+@pytest.mark.slow
 def test_the_reports_of_a_long_run_stay_small_and_keep_their_spike(journal: str):
     summary = Summary()
     noise = random.Random(0)

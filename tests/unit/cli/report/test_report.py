@@ -130,6 +130,7 @@ def test_a_report_does_not_overwrite_its_journal(path: str):
     assert Path(path).read_bytes() == journal
 
 
+@pytest.mark.slow
 def test_the_page_of_a_month_is_small_and_has_every_generation_and_failure(tmp_path: Path):
     rng = random.Random(1)
     kinds = ["kill", "kill", "raise_error", "exit", "lose_node", "drain", *["add_node"] * 4]
@@ -171,6 +172,7 @@ def test_plotly_is_not_imported_before_a_page_is_written():
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
+@pytest.mark.slow
 def test_a_report_of_every_kind_of_run(tmp_path: Path):
     for seed in range(30):
         book = Journal(str(tmp_path / str(seed)), "simulated")

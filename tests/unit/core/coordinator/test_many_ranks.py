@@ -72,6 +72,7 @@ def test_a_launch_takes_linear_work_whenever_its_workers_start(seconds: float):
     assert LargeRun(160).launch(at=seconds) < 4.4 * LargeRun(40).launch(at=seconds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", [LOST_PEER, OWN_ERROR], ids=["lost peer", "own error"])
 @pytest.mark.parametrize("max_restarts", ["auto", 3])
 def test_the_failure_of_all_ranks_takes_linear_work(ending: Ending, max_restarts: int | str):

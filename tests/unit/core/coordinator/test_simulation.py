@@ -32,6 +32,7 @@ class Coverage:
     phases: set[Phase] = field(default_factory=set)
 
 
+@pytest.mark.slow
 def test_no_schedule_breaks_the_coordinator():
     """The schedules must also contain every fault, outcome and phase: otherwise they would prove little."""
     seen = Coverage()
@@ -229,6 +230,7 @@ def test_a_seeds_own_faults_replay_it():
     assert simulate(17, faults=draw(17).faults).trace == simulate(17).trace
 
 
+@pytest.mark.slow
 def test_without_faults_nothing_is_charged():
     for seed in range(30):
         result = simulate(seed, faults=[])
@@ -523,6 +525,7 @@ def test_a_planted_bug_is_found(mutant: type[Mutant]):
     assert f"simulate({seed}, faults=[" in report
 
 
+@pytest.mark.slow
 def test_freeing_all_snapshots_after_a_failed_snapshot_is_found(monkeypatch):
     def free_too_much(result, **parts):
         has_failed = result is SaveResult.SNAPSHOT_FAILED

@@ -126,6 +126,7 @@ def test_failed_starts_end_a_run_in_the_end():
     assert (scenario.finish.outcome, scenario.finish.root_cause.ending) == (Outcome.FAILED, FULL)
 
 
+@pytest.mark.slow
 def test_failed_starts_may_go_on_for_months():
     scenario = Scenario(1, spares=0, max_restarts=-1).run("a")
     scenario.fail(0)

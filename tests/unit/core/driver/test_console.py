@@ -158,6 +158,7 @@ def test_a_terminal_shows_that_the_run_waits(monkeypatch, tmp_path):
     console.close()
 
 
+@pytest.mark.slow
 def test_a_blocked_console_delays_no_end(monkeypatch, tmp_path):
     """As with `| less`, if nobody reads on."""
     reads, written = threading.Event(), []

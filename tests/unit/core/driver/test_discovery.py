@@ -115,6 +115,7 @@ def test_the_doctor_only_names_another_users_cluster(foreign, ray_cannot_start, 
     assert not foreign.was_contacted()
 
 
+@pytest.mark.slow
 @needs_root
 def test_a_run_only_names_another_users_cluster(foreign, ray_cannot_start, monkeypatch, caplog):
     with pytest.raises(ConnectionError, match="Ray can't start"):  # The driver has tried to start its own Ray.

@@ -55,6 +55,7 @@ def test_private_and_mapped_tensors_pass_silently(tmp_path, caplog):
     assert "shared memory" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_the_batches_of_a_loaders_workers_are_not_refused():
     batches = list(DataLoader(torch.ones(4, 2), num_workers=1, multiprocessing_context="fork"))

@@ -14,6 +14,7 @@ from raylaunch._internal.private_apis import ray_private
 from tests.helpers.forkservers import config_for
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("entry", "rank", "world_size", "is_task", "is_refused"),
     [

@@ -85,6 +85,7 @@ def check_shared_cluster(seed: int) -> None:
     assert [run.coordinator.generation.number for run in cluster.runs] == generations, f"seed {seed}: the sizes change"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 200), marks=pytest.mark.nightly)])
 def test_some_run_trains_whenever_one_would_fit_and_the_sizes_settle(seeds):
     for seed in seeds:

@@ -53,6 +53,7 @@ def execute(monkeypatch):
     return execute
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [
@@ -133,6 +134,7 @@ def test_a_later_run_is_refused_for_a_value_of_the_context(execute, text):
         execute(text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_later_run", [False, True])
 @pytest.mark.parametrize(
     "text",

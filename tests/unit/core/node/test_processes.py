@@ -192,6 +192,7 @@ def test_waiting_is_bounded(sleeper):
         assert time.monotonic() - started >= 0.05
 
 
+@pytest.mark.slow
 def test_handles_work_in_a_sandbox_without_pidfds(pytestconfig):
     tests = "not_there or reused_pid or leaked or poller or zombie or bounded or descriptors or pending_sigkill"
     tests += " or is_awaited"
@@ -279,6 +280,7 @@ signal.pause()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.matrix
 def test_the_shared_memory_of_a_killed_rank_is_freed(python, tmp_path):
     """The cleaners outlive the rank's session and the search for strays, even if the resource tracker is slow."""
@@ -305,6 +307,7 @@ def reap(words, raylet, agent, lease=60.0):
     start_reaper(config, identity(agent))
 
 
+@pytest.mark.slow
 def test_the_reaper_ends_what_a_dead_worker_left(worker, sleeper, tmp_path):
     words, raylet, agent = str(tmp_path / "words"), sleeper(), sleeper()
     (first, children), (second, others) = worker("run-1"), worker("run-1")
@@ -329,6 +332,7 @@ def test_the_reaper_ends_workers_of_a_dead_raylet(worker, sleeper, tmp_path):
     eventually(lambda: not any(alive(one) for one in (who, *children)), "worker and children are gone")
 
 
+@pytest.mark.slow
 def test_the_reaper_leaves_other_nodes_alone(worker, sleeper, tmp_path):
     raylet, agent = sleeper(), sleeper()
     (mine, children), (other, others) = worker("run-1", "words"), worker("run-1", "other node's words")
@@ -341,6 +345,7 @@ def test_the_reaper_leaves_other_nodes_alone(worker, sleeper, tmp_path):
     assert all(alive(one) for one in (identity(other), *others))
 
 
+@pytest.mark.slow
 def test_the_reaper_waits_while_its_agent_lives(worker, sleeper, tmp_path):
     words, raylet, agent = str(tmp_path / "words"), sleeper(), sleeper()
     mine, children = worker("run-1")
@@ -353,6 +358,7 @@ def test_the_reaper_waits_while_its_agent_lives(worker, sleeper, tmp_path):
     eventually(lambda: not any(alive(one) for one in children), "what the worker has left is gone")
 
 
+@pytest.mark.slow
 def test_the_reaper_ends_a_stopped_agent(worker, sleeper, tmp_path):
     """No other agent can start before; but a short stop does no harm."""
     words, raylet, (brief, stopped) = str(tmp_path / "words"), sleeper(), (sleeper(), sleeper())

@@ -56,6 +56,7 @@ def test_nothing_is_lost(tmp_path, text, whole_lines):
     assert all_of(FileTailer(str(path), whole_lines=whole_lines)) == text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", [b"short\n" * 1_000_000, b"x" * 10_000_000 + b"\n" + b"y" * 1000 + b"\n"])
 def test_prefixes_change_nothing_else(tmp_path, text):
     path = tmp_path / "log"

@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = """
 import os, threading, types, devices
 options = types.SimpleNamespace(rate=1, rank=os.getenv("RANK"), table={})

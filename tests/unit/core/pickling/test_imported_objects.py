@@ -24,6 +24,7 @@ def errors(request, tmp_path_factory):
     return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", mostly_nightly(CASES, first_tier=6))
 def test_the_script(errors, case):
     assert errors[case] is None, errors[case]

@@ -79,6 +79,7 @@ def fingerprints_of_shapes(*, stack_depth=0):
     return {name: fingerprint(make_index(make()), max_work=MAX_WORK) for name, make in SHAPES.items()}
 
 
+@pytest.mark.slow
 def test_other_hash_seeds_addresses_and_stacks_give_the_same_fingerprints():
     program = f"import json, {__name__} as test; print(json.dumps(test.fingerprints_of_shapes(stack_depth=300)))"
     variables = {**os.environ, "PYTHONHASHSEED": "12345", "PYTHONPATH": os.pathsep.join(sys.path)}

@@ -38,6 +38,7 @@ def errors():
     return json.loads(subprocess.run([sys.executable, SCRIPT], stdout=subprocess.PIPE, check=True).stdout)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", re.findall(r"^def (case_\w+)", SCRIPT.read_text(), re.MULTILINE))
 def test_the_script(errors, case):
     assert errors[case] is None, errors[case]
@@ -101,6 +102,7 @@ def test_a_large_tensor_reaches_an_actor_without_temporary_copies():
     assert peak_bytes < tensor.nbytes / 2
 
 
+@pytest.mark.slow
 def test_objects_for_related_processes_are_refused():
     with multiprocessing.get_context("spawn").Manager() as manager:
         for value in (manager.dict(), {"nested": manager.Queue()}, multiprocessing.Pipe()):
@@ -108,6 +110,7 @@ def test_objects_for_related_processes_are_refused():
                 as_argument(value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("isolation", ["actor", "process"])
 def test_objects_with_the_drivers_rank_are_refused(isolation):
     context = raylaunch.get_context()

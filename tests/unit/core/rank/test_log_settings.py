@@ -84,6 +84,7 @@ def run_both(folder, driver: str, function: str, before: str = "") -> subprocess
     return subprocess.run([sys.executable, "-c", rank], cwd=folder, check=True, capture_output=True, text=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("driver", "function", "lines"), CASES.values(), ids=CASES)
 def test_the_lines_of_a_rank(tmp_path, driver, function, lines):
     assert run_both(tmp_path, driver, function).stderr.splitlines() == lines

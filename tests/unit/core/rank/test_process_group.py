@@ -10,6 +10,8 @@ import pytest
 
 from tests.helpers.messages import message_pattern
 
+pytestmark = pytest.mark.slow
+
 
 def test_four_ranks_join_through_an_open_store(play):
     results = play("forms")

@@ -183,6 +183,7 @@ def test_child_processes_do_not_leave(rank: Context):
     assert not read_steps(rank._control_page).left
 
 
+@pytest.mark.slow
 def test_ranks_that_call_differently_are_named(play):
     results = play("steps")
     assert [result["alike"] for result in results] == [[True] * 3] * 3

@@ -47,5 +47,6 @@ with multiprocessing.get_context("fork").Pool(1, maxtasksperchild=1) as forks:
 """
 
 
+@pytest.mark.slow
 def test_only_changed_settings_travel_and_have_their_effect():
     subprocess.run([sys.executable, "-c", PROGRAM], check=True)

@@ -201,6 +201,7 @@ def test_inspections_do_not_hurt_a_rank_with_busy_threads(tmp_path: Path, stack:
     assert process.returncode == 7
 
 
+@pytest.mark.slow
 def test_a_rank_that_holds_the_gil_writes_its_stacks_before_it_is_killed(tmp_path: Path, stack: contextlib.ExitStack):
     process = rank(stack, "def hold(): ctypes.PyDLL(None).sleep(1000)\nhold()", tmp_path / "1.txt")
 
@@ -236,6 +237,7 @@ def test_a_stopped_process_needs_no_handler(python, tmp_path):
     assert inspect_rank(process.pid, tmp_path / "1.txt").stopped
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "is_saving"),
     [

@@ -7,6 +7,8 @@ import signal
 import subprocess
 import sys
 
+import pytest
+
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.system.procfs import start_time
 from raylaunch._internal.plugins.hangs.agent_survivors import kill_if_blocked
@@ -60,6 +62,7 @@ EXIT_CODES = {
 }
 
 
+@pytest.mark.slow
 def test_blocked_survivors_are_killed_and_saving_survivors_keep_their_time(tmp_path):
     async def watch(pids):
         watches = [kill_if_blocked(Process(pid, start_time(pid)), tmp_path / f"{pid}.txt") for pid in pids]

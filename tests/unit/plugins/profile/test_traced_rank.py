@@ -24,6 +24,7 @@ def errors(request, tmp_path_factory):
     return json.loads(subprocess.run(command, capture_output=True, check=True).stdout)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", mostly_nightly(CASES, first_tier=3))
 def test_the_script(errors, case):
     assert errors[case] is None, errors[case]

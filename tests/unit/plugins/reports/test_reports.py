@@ -195,6 +195,7 @@ def test_large_reports_are_bounded_by_their_size():
     assert len(backlog) * MAX_REPORT_BYTES == MAX_WAITING_BYTES
 
 
+@pytest.mark.slow
 def test_an_agent_whose_driver_hangs_bounds_memory_and_disk(context, tmp_path, monkeypatch):
     monkeypatch.setattr(forwarder_module, "MIN_HOLE_BYTES", 1)
     path = tmp_path / REPORTS_FILE

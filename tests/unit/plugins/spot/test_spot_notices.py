@@ -77,6 +77,7 @@ def test_azure_counts_only_events_that_remove_this_machine(serve):
     assert before <= deadline <= time.time()
 
 
+@pytest.mark.slow
 def test_only_azures_first_request_may_be_slow(serve, monkeypatch):
     server = serve("azure")
     server.azure_delay = 0.7

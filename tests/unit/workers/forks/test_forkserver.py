@@ -48,6 +48,8 @@ from raylaunch._internal.workers.forks.messages import ForkRequest
 from tests.helpers.forkservers import SECONDS, config_for
 from tests.helpers.harness import eventually, runs
 
+pytestmark = pytest.mark.slow
+
 
 class Client:
     """Blocking calls of a `CommandWorker`, whose rank gets the test's order."""
