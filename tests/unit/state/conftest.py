@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import gc
+
 import pytest
 
 from raylaunch.state._checks.experiment import data
@@ -11,6 +13,13 @@ from tests.unit.state.rehearsals import run_in_forks
 @pytest.fixture(autouse=True)
 def _patient_with_samples(monkeypatch):
     monkeypatch.setattr(data, "SAMPLE_SECONDS", SAMPLE_SECONDS)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _without_earlier_imports():
+    """Hide from State's searches what has been imported since the collection, such as `torch._dynamo`."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="session")
