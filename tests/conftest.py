@@ -188,6 +188,31 @@ def _starter(request: pytest.FixtureRequest, tmp_path: Path, kind: Any) -> Itera
 
 
 @pytest.fixture(scope="session")
+def _forkserver() -> Iterator[Any]:
+    from tests.helpers.forked_ranks import SharedForkserver  # This module imports torch.
+
+    server = SharedForkserver()
+    yield server
+    server.stop()
+
+
+@pytest.fixture(scope="module")
+def forked_ranks(request: pytest.FixtureRequest, _forkserver: Any) -> None:
+    """Fork ranks from a process that has imported the module's `FORKSERVER_IMPORTS`, or else what State's tests use."""
+    _forkserver.preload(getattr(request.module, "FORKSERVER_IMPORTS", ("tests.unit.state.preloaded",)))
+
+
+@pytest.fixture
+def cluster(forked_ranks: None, tmp_path: Path) -> Iterator[Any]:
+    """Nodes without Ray, whose ranks are forks. tests/cuda and some modules give this name to a real cluster."""
+    from tests.helpers.forked_ranks import Cluster
+
+    made = Cluster(tmp_path)
+    yield made
+    made.lose("".join(made.nodes))
+
+
+@pytest.fixture(scope="session")
 def s3_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
     """An S3 server, for all tests."""
     with S3Server(tmp_path_factory.mktemp("s3")) as server:

@@ -15,20 +15,7 @@ from raylaunch._internal.core.rank.current import step_loop
 
 pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]
 
-
-@pytest.fixture(scope="module")
-def nodes():
-    """The module of the simulated nodes. Its ranks are forks of a process that has imported Lightning."""
-    module = importlib.import_module("tests.helpers.forked_ranks")
-    with module.preloading("raylaunch.integrations.lightning"):
-        yield module
-
-
-@pytest.fixture
-def cluster(nodes, tmp_path):
-    simulated = nodes.Cluster(tmp_path)
-    yield simulated
-    simulated.lose("".join(simulated.nodes))
+FORKSERVER_IMPORTS = ("raylaunch.integrations.lightning",)
 
 
 def train(name, folder, *, dies_at=None, leaves_at=None, options=(("overhead", "every_step"),), **arguments):

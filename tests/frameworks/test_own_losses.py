@@ -8,7 +8,6 @@ import importlib
 import pytest
 
 import raylaunch
-from tests.helpers import forked_ranks
 
 pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]
 
@@ -22,19 +21,7 @@ PROGRAMS = [
     *[(kind, {"has_loss_kwargs": False}) for kind in ["Mean", "OwnStep", "mean_function"]],
     *[(kind, {"average_tokens_across_devices": False}) for kind in ["Auxiliary", "CountedWithoutSize"]],
 ]
-
-
-@pytest.fixture(scope="module")
-def forks_with_transformers():
-    with forked_ranks.preloading("tests.frameworks.programs.own_losses", "deepspeed", OMP_NUM_THREADS="1"):
-        yield
-
-
-@pytest.fixture
-def cluster(forks_with_transformers, tmp_path):
-    cluster = forked_ranks.Cluster(tmp_path)
-    yield cluster
-    cluster.lose("".join(cluster.nodes))
+FORKSERVER_IMPORTS = ("tests.frameworks.programs.own_losses", "deepspeed")
 
 
 def program(*args, **kwargs):

@@ -21,7 +21,7 @@ from raylaunch._internal.core.coordinator.run import Run
 from raylaunch._internal.core.node.cleanup_directories import clean_directory
 from raylaunch._internal.core.protocol.events import StateAction
 from raylaunch._internal.failures.errors import StateError
-from tests.helpers import forked_ranks, trainings
+from tests.helpers import trainings
 
 pytestmark = [pytest.mark.nightly, pytest.mark.frameworks]
 matrix = pytest.mark.matrix
@@ -34,21 +34,8 @@ WORKERS = {"dataloader_num_workers": 1, "dataloader_multiprocessing_context": "f
 FSDP2 = {"fsdp": True, "fsdp_config": {"cpu_ram_efficient_loading": True}}
 #: The event at which a step fails in its middle. Its number is that of the finished steps.
 IN_STEP = "on_optimizer_step"
-
-
-@pytest.fixture(scope="module")
-def forks_with_transformers():
-    # Accelerate imports DeepSpeed if it is installed.
-    modules = ["transformers.models.gpt2.modeling_gpt2", "raylaunch.integrations.transformers", "deepspeed"]
-    with forked_ranks.preloading(*modules, OMP_NUM_THREADS="1"):
-        yield
-
-
-@pytest.fixture
-def cluster(forks_with_transformers, tmp_path):
-    cluster = forked_ranks.Cluster(tmp_path)
-    yield cluster
-    cluster.lose("".join(cluster.nodes))
+#: Accelerate imports DeepSpeed if it is installed.
+FORKSERVER_IMPORTS = ("transformers.models.gpt2.modeling_gpt2", "raylaunch.integrations.transformers", "deepspeed")
 
 
 def scenario(*args, **kwargs):

@@ -9,7 +9,6 @@ import pytest
 
 from raylaunch import StateError
 from raylaunch.integrations import _calls
-from tests.helpers import forked_ranks
 
 pytestmark = pytest.mark.frameworks
 nightly = pytest.mark.nightly
@@ -17,19 +16,7 @@ nightly = pytest.mark.nightly
 PROGRAMS = "tests.frameworks.programs.trainer_subclasses"
 #: The first evaluation counts as the best, so the final weights reveal whether its checkpoint was loaded.
 BEST = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True, "greater_is_better": True}
-
-
-@pytest.fixture(scope="module")
-def forks_with_transformers():
-    with forked_ranks.preloading(PROGRAMS, "deepspeed", "sentence_transformers", OMP_NUM_THREADS="1"):
-        yield
-
-
-@pytest.fixture
-def cluster(forks_with_transformers, tmp_path):
-    cluster = forked_ranks.Cluster(tmp_path)
-    yield cluster
-    cluster.lose("".join(cluster.nodes))
+FORKSERVER_IMPORTS = (PROGRAMS, "deepspeed", "sentence_transformers")
 
 
 def program(*args, **kwargs):

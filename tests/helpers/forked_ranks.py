@@ -19,7 +19,7 @@ import sys
 import tempfile
 import threading
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -236,18 +236,26 @@ def kill_holders(own_descriptor: int, *, spared: int | None = None) -> None:
                 os.kill(pid, signal.SIGKILL)
 
 
-@contextlib.contextmanager
-def preloading(*modules: str, **env: str) -> Iterator[None]:
-    """Let the ranks of each `Cluster` be forks of a process that has imported `modules`."""
-    server = multiprocessing.forkserver._forkserver
-    stop_forkserver(server)
-    start_forkserver(server, modules, **env)
-    yield
-    stop_forkserver(server)
-    # A rank's own forkserver outlives that rank, and the tracker would wait for it.
-    tracker = multiprocessing.resource_tracker._resource_tracker
-    kill_holders(tracker.getfd(), spared=tracker._pid)
-    tracker._stop()
+class SharedForkserver:
+    """The forkserver of each `Cluster`. It is kept for the next test module, unless that module needs other imports."""
+
+    def __init__(self) -> None:
+        self._server = multiprocessing.forkserver._forkserver
+        self._modules: Sequence[str] | None = None
+
+    def preload(self, modules: Sequence[str]) -> None:
+        """Let the next ranks be forks of a process that has imported `modules`."""
+        if modules != self._modules:
+            stop_forkserver(self._server)
+            start_forkserver(self._server, modules, OMP_NUM_THREADS="1")
+            self._modules = modules
+
+    def stop(self) -> None:
+        stop_forkserver(self._server)
+        # A rank's own forkserver outlives that rank, and the tracker would wait for it.
+        tracker = multiprocessing.resource_tracker._resource_tracker
+        kill_holders(tracker.getfd(), spared=tracker._pid)
+        tracker._stop()
 
 
 def become_a_rank() -> None:

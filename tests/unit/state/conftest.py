@@ -6,7 +6,7 @@ import pytest
 
 from raylaunch.state._checks.experiment import data
 from raylaunch.testing._resume import check
-from tests.helpers.forked_ranks import SAMPLE_SECONDS, Cluster, preloading
+from tests.helpers.forked_ranks import SAMPLE_SECONDS
 from tests.unit.state.rehearsals import run_in_forks
 
 
@@ -20,20 +20,6 @@ def _without_earlier_imports():
     """Hide from State's searches what has been imported since the collection, such as `torch._dynamo`."""
     gc.collect()
     gc.freeze()
-
-
-@pytest.fixture(scope="session")
-def forked_ranks():
-    """Run the forkserver of the ranks for the session."""
-    with preloading("tests.unit.state.preloaded"):
-        yield
-
-
-@pytest.fixture
-def cluster(forked_ranks, tmp_path):
-    made = Cluster(tmp_path)
-    yield made
-    made.lose("".join(made.nodes))
 
 
 @pytest.fixture
