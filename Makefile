@@ -34,7 +34,7 @@ CORES ?= $(shell env -u OMP_NUM_THREADS nproc)
 UNIT_PYTEST = $(BIN)/pytest -n $(CORES) --maxprocesses=8 $(BY_FILE)
 # Each target runs its tests of the first tier. With NIGHTLY=1, the target also runs its tests with the mark `nightly`.
 TIER := $(if $(NIGHTLY),(nightly or not nightly),not nightly)
-# tests/gpu has no tiers. It has few files with long tests, so its tests are distributed one by one.
+# tests/gpu has few files with long tests, so its tests are distributed one by one. On real GPUs, both tiers run.
 GPU_PYTEST := $(CUDA_VENV)/bin/pytest --dist load --maxschedchunk=1 --max-worker-restart=0 tests/gpu
 
 .PHONY: help demo examples test test-slow test-integration test-all test-hosts test-slurm slurm-packages test-s3 test-cuda test-gpu install-gpu-tests test-beside-gpus soak test-frameworks matrix bench bench-gpu lint types docs test-dist clean
@@ -135,7 +135,7 @@ $(MINIO)/bin/minio: | $(READY)
 
 test-cuda: $(CUDA_READY)  ## torch's CUDA build on simulated GPUs: needs gcc and 6 GB of disk
 	$(CUDA_VENV)/bin/pytest $(PARALLEL) -m "$(TIER)" tests/cuda
-	env -u CUDA_VISIBLE_DEVICES $(WORKSTATION) 1 $(GPU_PYTEST) -n 2 --durations=10
+	env -u CUDA_VISIBLE_DEVICES $(WORKSTATION) 1 $(GPU_PYTEST) -n 2 -m "$(TIER)" --durations=10
 	$(if $(NIGHTLY),env -u CUDA_VISIBLE_DEVICES $(WORKSTATION) 2 $(GPU_PYTEST) -n 2 --durations=10)
 
 # The GPUs and their driver are checked first, so that a machine that can't run the tests needn't install 6 GB.

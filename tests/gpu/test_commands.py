@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from tests.gpu import programs
 from tests.helpers.harness import Run, cli, eventually
 
@@ -49,6 +51,7 @@ def test_the_stacks_show_the_rank_that_nccl_waits_for(two_nodes, tmp_path):
     assert list(run.result()) == [4.0, 4.0]
 
 
+@pytest.mark.nightly
 def test_each_profile_finds_the_rank_that_nccl_waits_for(machine, two_nodes, tmp_path, monkeypatch):
     """The second profile starts in a process that has already loaded CUPTI."""
     monkeypatch.chdir(tmp_path)

@@ -174,7 +174,7 @@ def train_with_most_of_the_memory(folder):
 
 
 @pytest.mark.alone
-@pytest.mark.parametrize("isolation", ["actor", "process"])
+@pytest.mark.parametrize("isolation", ["actor", pytest.param("process", marks=pytest.mark.nightly)])
 def test_the_successor_gets_the_memory_that_a_killed_rank_and_its_stuck_loader_hold(take_cluster, tmp_path, isolation):
     take_cluster(nodes=1)
     result = raylaunch.run(train_with_most_of_the_memory, args=(tmp_path,), use_gpu=True, isolation=isolation)

@@ -46,6 +46,7 @@ def test_the_specifications_line_survives_a_killed_rank(machine, gpu_count, take
         assert rank["weights"] != pytest.approx(rank["initial_weights"], abs=1e-3)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("fixture", "options"),
     [("two_nodes", "--nnodes=2 --nproc-per-node=1"), ("_two_gpus", "--standalone --nproc-per-node=2")],
@@ -63,6 +64,7 @@ def test_a_script_survives_a_killed_rank(request, tmp_path, gpu_count, fixture, 
     assert_resumed_exactly([said(run, "result-0"), said(run, "result-1")])
 
 
+@pytest.mark.nightly
 def test_the_readmes_program_trains_as_a_ray_job(request, tmp_path, gpu_count):
     program = readme_program(f"num_workers={min(2, gpu_count)}, use_gpu=True")
     (tmp_path / "train.py").write_text(program)

@@ -17,7 +17,9 @@ def compare(name, folder):
     return mixed_precision.compare(name, folder)
 
 
-@pytest.mark.parametrize("name", ["fsdp2", "trainer_fp16", "trainer_lora_bf16", "lightning_fp16"])
+@pytest.mark.parametrize(
+    "name", ["fsdp2", "trainer_fp16", pytest.param("trainer_lora_bf16", marks=pytest.mark.nightly), "lightning_fp16"]
+)
 def test_a_killed_rank_changes_no_weight(two_nodes, tmp_path, caplog, name):
     caplog.set_level("INFO", logger="raylaunch")
     # Forks share the libraries' imports, which take longer than the trainings.
