@@ -78,8 +78,10 @@ $(GPU_READY): pyproject.toml constraints.txt
 	@touch $@
 
 # The headers for the simulated GPUs, and the libraries that train on them. tests/gpu doesn't need them.
+# The import compiles the large libraries once. Otherwise all ranks of the first tests would do that at the same time.
 $(CUDA_READY): $(GPU_READY)
 	$(CUDA_INSTALLATION) -q -e ".[torch-cuda,test,test-cuda]"
+	$(CUDA_VENV)/bin/python -c "import tests.gpu.mixed_precision; from transformers import LlamaForCausalLM, Trainer"
 	@touch $@
 
 demo: $(DEMO_READY)  ## a training run on a local cluster loses a rank, loses a node and gains a node
