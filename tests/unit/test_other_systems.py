@@ -69,6 +69,7 @@ def test_a_command_is_refused(module):
     assert "only on Linux" in line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "expected"),
     [
