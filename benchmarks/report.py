@@ -129,13 +129,13 @@ def compare(results: dict[str, Result], name: str, figure: str) -> list[str]:
 def cell(values: list[float], *, attempts: int) -> str:
     if not values:
         return "failed" if attempts else "not measured"
-    remarks = [f"{rounded(min(values))} to {rounded(max(values))}"]
+    remarks = [f"{rounded(min(values))} to {rounded(max(values))}"] if len(values) > 1 else []
     if len(values) < attempts:
         remarks.append(f"{attempts - len(values)} of {attempts} failed")
     elif attempts != ROUNDS:
         remarks.append(f"n = {attempts}")
     median = rounded(statistics.median(values))
-    return f"{median} ({'; '.join(remarks)})"
+    return f"{median} ({'; '.join(remarks)})" if remarks else median
 
 
 def rounded(value: float) -> str:

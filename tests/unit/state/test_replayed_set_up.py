@@ -167,6 +167,7 @@ def freeze_a_layer(job):
         [in_turn(add_a_scheduler, save), load_at_step_0, evaluate, freeze_a_layer, add_a_scheduler, save], first_tier=2
     ),
 )
+@pytest.mark.slow
 def test_a_set_up_that_changes_no_restored_value_gets_no_message(tmp_path, caplog, set_up):
     assert_resumes_exactly(tmp_path, set_up)
     assert reports(caplog) == []
@@ -193,6 +194,7 @@ def test_a_set_up_that_changes_no_restored_value_gets_no_message(tmp_path, caplo
         first_tier=4,
     ),
 )
+@pytest.mark.slow
 def test_a_change_takes_effect_once(tmp_path, caplog, set_up, in_epochs):
     assert_resumes_exactly(tmp_path, set_up, in_epochs=in_epochs)
     assert reports(caplog)
@@ -227,6 +229,7 @@ def test_a_late_entry_begins_from_its_saved_value(tmp_path):
 
 
 @pytest.mark.parametrize("before", [print_the_step, add_a_scheduler, save])
+@pytest.mark.slow
 def test_a_rate_that_is_lowered_by_hand_needs_a_save(tmp_path, caplog, before):
     for name in ("unsaved", "saved"):
         pause(tmp_path / name, before)
