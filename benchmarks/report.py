@@ -126,10 +126,10 @@ def compare(results: dict[str, Result], name: str, figure: str) -> list[str]:
     return [*cells, ratio]
 
 
-def cell(values: list[float], *, attempts: int) -> str:
+def cell(values: list[float], *, attempts: int, with_range: bool = True) -> str:
     if not values:
         return "failed" if attempts else "not measured"
-    remarks = [f"{rounded(min(values))} to {rounded(max(values))}"] if len(values) > 1 else []
+    remarks = [f"{rounded(min(values))} to {rounded(max(values))}"] if with_range else []
     if len(values) < attempts:
         remarks.append(f"{attempts - len(values)} of {attempts} failed")
     elif attempts != ROUNDS:

@@ -120,7 +120,7 @@ def summarize(records: list[Record], source: Source) -> tuple[str, float | None]
             samples = figures_of(record).get(source.figure, [])
             values += samples
             failures += bool(record.failure) and not samples
-    text = report.cell(values, attempts=len(values) + failures)
+    text = report.cell(values, attempts=len(values) + failures, with_range=len(values) > 1)
     return text, statistics.median(values) if values else None
 
 

@@ -12,11 +12,14 @@ from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._evaluation import evaluate
 from raylaunch.state._loop.checks import StepChecks
 from raylaunch.state._loop.loaders import Loaders
+from raylaunch.state._loop.status import LoopStatus
 from raylaunch.state._run.messages import Messages
 from raylaunch.state._run.peers import PeerGroup
 
 if TYPE_CHECKING:
     from raylaunch.state._loop.loaders import Source
+
+_NO_HELP = "a smaller micro-batch wouldn't help"
 
 
 class MicroBatches:
@@ -24,6 +27,7 @@ class MicroBatches:
 
     def __init__(
         self,
+        status: LoopStatus,
         *,
         url: str | None,
         loaders: Loaders,
@@ -32,6 +36,7 @@ class MicroBatches:
         messages: Messages,
         largest_world_size: int,
     ) -> None:
+        self._status = status
         self._url = url
         self._loaders = loaders
         self._checks = checks
@@ -63,29 +68,32 @@ class MicroBatches:
 
     def handle_error(self, error: BaseException | None) -> None:
         """Halve the micro-batch if that may help, and add advice to the error if the rank is still alive."""
-        if not (isinstance(error, torch.OutOfMemoryError) and self._loaders.sources):
-            return
-        frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-        is_in_evaluation = any(frame.f_code is evaluate.__code__ for frame in frames)
+        if isinstance(error, torch.OutOfMemoryError) and (advice := self._halve_or_advise(error)):
+            # The advice comes first, because a run's error shows only the beginning of torch's long message.
+            error.args = (f"{advice}. {error}",)
+
+    def _halve_or_advise(self, error: BaseException) -> str:
+        if any(frame.f_code is evaluate.__code__ for frame, _ in traceback.walk_tb(error.__traceback__)):
+            return f"{_NO_HELP} in evaluate, so lower that function's batch_size"
+        if self._status.is_setting_up:
+            return f"{_NO_HELP}, because the training hasn't begun"
+        if not self._loaders.sources or self._loaders.sources[0].order.sampler == "batch_sampler":
+            return ""
+
+        source = self._loaders.sources[0]
+        size = math.ceil(source.order.global_batch_size / (source.world_size * source.batches_per_step))
+        if self.argument != "auto":
+            return self._advise_smaller_size(size) if size > 1 else ""
         # The last batch's outputs usually live until the optimizer has stepped.
-        is_in_step = self.update_count_at_batch == self._checks.omissions.update_count and not is_in_evaluation
+        if self.update_count_at_batch != self._checks.omissions.update_count:
+            return f"{_NO_HELP} before a step's first batch, or after its first update"
+        from raylaunch.state._saving.micro_batch_limit import halve
 
-        if self.argument == "auto" and is_in_step:
-            from raylaunch.state._saving.micro_batch_limit import halve
+        return halve(size, url=self._url)
 
-            source = self._loaders.sources[0]
-            batch_count = source.world_size * source.batches_per_step
-            advice = halve(math.ceil(source.order.global_batch_size / batch_count), url=self._url)
-        elif self.argument == "auto" or is_in_evaluation:
-            advice = "a smaller micro-batch wouldn't help, because this isn't a training step's pass or update"
-        elif self._peers.size < self._largest_world_size:
-            advice = (
-                f"with {self._peers.size} instead of {self._largest_world_size} ranks, each rank's batch may have"
-                ' grown, so pass or lower state.loader\'s micro_batch_size, or pass "auto"'
-            )
-        elif self.argument is not None:
-            advice = f'lower state.loader\'s micro_batch_size={self.argument}, or pass "auto" to find one that fits'
-        else:
-            return
-        # The advice comes first, because a run's error shows only the beginning of torch's long message.
-        error.args = (f"{advice}. {error}",)
+    def _advise_smaller_size(self, size: int) -> str:
+        advice = f'a rank takes {size} samples at once, so pass a smaller micro_batch_size to state.loader, or "auto"'
+        has_shrunk = self._peers.size < self._largest_world_size
+        return (
+            f"with {self._peers.size} instead of {self._largest_world_size} ranks, {advice}" if has_shrunk else advice
+        )

@@ -45,8 +45,8 @@ def train(path, *, fits=99, size="auto", fails_in=None, batch=20, in_epochs=True
         reach("validation")
 
     with raylaunch.State({"model": model, "optimizer": optimizer}, path=path, **options) as state:
-        steps = state.loader(data, batch, micro_batch_size=size, seed=0).steps()
         reach("set-up")
+        steps = state.loader(data, batch, micro_batch_size=size, seed=0).steps()
         if in_epochs:
             for _ in state.epochs(2):
                 for _, batches in steps:
@@ -108,8 +108,9 @@ def test_the_update_belongs_to_the_step(tmp_path):
     assert limits_in(tmp_path) == [".micro-batch-10"]
 
 
-def test_the_error_of_a_fixed_size_names_the_remedy(tmp_path):
-    assert 'micro_batch_size=8, or pass "auto"' in error_of(tmp_path, size=8, fits=4)
+@pytest.mark.parametrize(("size", "has_remedy"), [(None, True), (8, True), (1, False)])
+def test_the_error_of_a_fixed_size_names_the_remedy(tmp_path, size, has_remedy):
+    assert ('micro_batch_size to state.loader, or "auto"' in error_of(tmp_path, size=size, fits=0)) == has_remedy
     assert limits_in(tmp_path) == []
 
 

@@ -417,7 +417,6 @@ def scale_and_save(path, is_killed):
         state.save()
         for _ in state.steps(3):
             if is_killed:
-                state._loop._saver.wait_briefly()
                 os.kill(os.getpid(), signal.SIGKILL)
             weights += 1
     return weights.item()
