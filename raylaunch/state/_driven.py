@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 from raylaunch._client import Client
 from raylaunch._context import get_context
 from raylaunch.state._checks.experiment.table import Table
+from raylaunch.state._loop.guards import FRAMEWORK_GUARDS
 from raylaunch.state._run.messages import Messages
 from raylaunch.state._run.peers import PeerGroup
 from raylaunch.state._saving.contents import StateContents
@@ -57,6 +58,7 @@ class DrivenState(State):
     """
 
     _is_driven = True
+    _guards = FRAMEWORK_GUARDS
 
     def __init__(
         self,

@@ -14,6 +14,11 @@ the chunks of the tensors. Begin with `capture.py`:
     epoch_objects.py  records which objects the steps of an epoch have replaced
     loaders.py        seeds and checks the loaders that are entries, such as a `StatefulDataLoader`
     streams.py        corrects how a Hugging Face `IterableDataset` resumes
+    parameters.py     restores the loop's changes of `requires_grad`, and checks ties, shapes and dtypes
+    frozen.py         omits and verifies the parameters of `skip_frozen`
+    differing.py      finds the untrained tensors that each rank must save itself
+    divided.py        finds the optimizers that divide their state among the ranks
+    stages.py         records the stages of a pipeline
     generators.py     saves and seeds the global random generators
     seeding.py        seeds the generators of a sampler
 """

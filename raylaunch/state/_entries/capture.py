@@ -110,12 +110,12 @@ class EntryTraversal:
 
     Args:
         rank: The rank of this process.
-        stage: The first rank of this rank's stage, or None without a pipeline (see `_checks/entries/stages.py`).
+        stage: The first rank of this rank's stage, or None without a pipeline (see `_entries/stages.py`).
         describer: Computes and caches the layouts of the tensors.
         inventory: The objects of the set-up, or None if this traversal looks for such objects.
         skipped: The keys of the parameters that are omitted as long as they are frozen.
         read_loader: Returns the state dict of a stateful loader, given its key and the loader (see `loaders.py`).
-        differing: The keys of further tensors that are saved like buffers (see `_checks/entries/differing.py`).
+        differing: The keys of further tensors that are saved like buffers (see `_entries/differing.py`).
     """
 
     def __init__(

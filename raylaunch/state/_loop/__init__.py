@@ -33,7 +33,8 @@ Each file uses only the files below it. The objects form no reference cycle, so 
     micro_batches.py    halves the micro-batch, or gives advice, when a GPU's memory is full
     agreement.py        refuses a call that only some ranks make
     counter.py          counts a step that has finished or was interrupted
-    checks.py           calls the checks of the program's steps
+    checks.py           watches the program's steps, and calls the guards
+    guards.py           lists the guards of each moment, for a program's loop and for a framework's
     loaders.py          keeps the loaders' positions, and hands out the batches that count no steps
     replay/             restores the random numbers, and replays an epoch's prologue
     training_stages.py  refuses another seed for a complete training, unless a later stage has followed it

@@ -46,7 +46,7 @@ class StepCounter:
         """Refuse or drop the batches that the program has left. Return whether it has skipped its update."""
         omissions = self._checks.omissions
         # A program may update its weights by hand. If its first step leaves batches, all of its steps probably do.
-        sees_updates = self._contents.has_optimizer or omissions.update_count > 0
+        sees_updates = self._checks.has_optimizer or omissions.update_count > 0
         is_misused = self._checks.partial_batches.finish_step(assumes_update=is_first_step and not sees_updates)
         has_dropped = not is_misused and self._loaders.drop_remaining_batches()
         return has_dropped or (sees_updates and not omissions.has_updated_entries)

@@ -81,6 +81,9 @@ class LoopStatus:
     def is_unfinished(self) -> bool:
         return self.phase in (LoopPhase.RUNNING, LoopPhase.EXITED_EARLY)
 
+    def advise_larger_total(self) -> str:
+        return f"pass a larger total than {max(self.count, self.total)} to state.{self.kind}"
+
     def was_ended_by_exception(self) -> bool:
         """Return whether an exception is known to have ended the loop."""
         is_handled = self.phase is LoopPhase.EXITED_EARLY and self.is_handling_exception()

@@ -10,7 +10,7 @@ assigned, which a resume assigns again, and an object that the set-up has built 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from typing import Any
 
 from torch.optim import Optimizer
@@ -21,7 +21,7 @@ from raylaunch.state._checks.updates.omissions import saved_ids_of
 from raylaunch.state._entries import tree
 from raylaunch.state._entries.capture import EntryTraversal
 from raylaunch.state._format import Property, Structure
-from raylaunch.state._run.messages import Messages
+from raylaunch.state._run.messages import Messages, Refusal
 
 _SWITCHABLE = (Optimizer, LRScheduler)
 _HARMLESS_IF = "the loop replaces it before using it, or both act alike"
@@ -30,9 +30,8 @@ _HARMLESS_IF = "the loop replaces it before using it, or both act alike"
 class ClassCheck:
     """Compares the classes when a state is loaded, and refuses a switch before the next step."""
 
-    def __init__(self, messages: Messages, *, refuses_switches: bool, has_shown_progress: bool) -> None:
+    def __init__(self, messages: Messages, *, has_shown_progress: bool) -> None:
         self._messages = messages
-        self._refuses_switches = refuses_switches
         #: The objects that have received the state of a later class, each with its refusal.
         self._switches: list[tuple[weakref.ref[Any], str]] = []
         #: Whether the program has seen saved values, from which it may choose the classes of its later entries.
@@ -43,7 +42,7 @@ class ClassCheck:
         self.rebuilt: dict[str, type] = {}
 
     def register(self, entries: tree.Entries, names: Collection[str]) -> None:
-        if self._refuses_switches and not self.has_shown_progress:
+        if not self.has_shown_progress:
             self.built |= {name: type(entries[name]) for name in names if isinstance(entries[name], _SWITCHABLE)}
 
     def compare(self, saved: Structure, traversal: EntryTraversal) -> None:
@@ -58,22 +57,22 @@ class ClassCheck:
                 f"{problem}. Unless the two classes have the same state dict, use the old class, or choose another path"
             )
             is_switched = saved.settings.get(class_key(key), saved_class) != saved_class
-            if is_switched and self._refuses_switches and isinstance(value, _SWITCHABLE):
+            if is_switched and isinstance(value, _SWITCHABLE):
                 refusal = f"{problem}, because the loop has replaced it. {_advice(saved_class)}"
                 self._switches.append((weakref.ref(value), refusal))
 
-    def refuse_switches(self, entries: list[dict[str, object]]) -> None:
-        """Refuse a switch of the saved loop at once, because nothing sound could be saved. Record one of this loop."""
+    def find_switches(self, entries: list[dict[str, object]]) -> Iterator[Refusal]:
+        """Refuse a switch of the saved loop at once, because nothing sound could be saved, and one of this loop."""
         while self._switches:
             reference, refusal = self._switches.pop()
             if id(reference()) in saved_ids_of(entries):
-                self._messages.refuse_at_once(_mistake(reference()), refusal, harmless_if=_HARMLESS_IF)
+                yield Refusal(_mistake(reference()), refusal, harmless_if=_HARMLESS_IF, record=Messages.refuse_at_once)
 
         for name, built_class in self.built.items():
             value = next(group[name] for group in entries if name in group)
             class_name = type(value).__name__
             if isinstance(value, _SWITCHABLE) and class_name != self.rebuilt.get(name, built_class).__name__:
-                self._messages.refuse_mistake(
+                yield Refusal(
                     _mistake(value),
                     f"the loop has replaced the {built_class.__name__} in {name} with a {class_name}, whose state a"
                     f" resume couldn't load. {_advice(class_name)}",

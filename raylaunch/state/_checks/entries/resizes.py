@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
 
 import torch
 
@@ -12,7 +13,7 @@ from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._entries import tree
 from raylaunch.state._entries.capture import EntryTraversal
 from raylaunch.state._format import Property, Structure
-from raylaunch.state._run.messages import Messages
+from raylaunch.state._run.messages import Messages, Refusal
 from raylaunch.state._run.peers import PeerGroup
 
 _FRAMEWORK_LOSS = (
@@ -54,21 +55,6 @@ class ResizeCheck:
                 topic=f"divided {key}",
             )
 
-    def refuse_prepared_schedulers(self, traversal: EntryTraversal) -> None:
-        """Refuse an elastic run with a scheduler that Accelerate steps once for each rank (Accelerate 1.15)."""
-        accelerate = sys.modules.get("accelerate.scheduler")
-        if accelerate is None or not can_resize():
-            return
-        for key, value in traversal.stateful.items():
-            if type(value) is accelerate.AcceleratedScheduler and value.step_with_optimizer and not value.split_batches:
-                self._messages.refuse_at_first_start(
-                    "resize",
-                    f"the scheduler {key} has passed through accelerator.prepare, so it advances once for each rank,"
-                    " and a resize would change the schedule. Leave it out of prepare, and don't multiply its lengths"
-                    " by num_processes. Or give the run a fixed size",
-                    harmless_if="the rate is constant",
-                )
-
     def reject_training_in_per_rank(self, traversal: EntryTraversal) -> None:
         """Raise `StateError` if resetting `per_rank` would discard training. All ranks must call this method."""
         keys = _trained_keys(traversal.properties, traversal.per_rank)
@@ -107,6 +93,23 @@ class ResizeCheck:
                 raise StateError(f"{problem}. Continue with {structure.world_size} ranks")
             self._messages.warn(f"{problem}. They keep their initial values, and all other entries are loaded")
             structure.per_rank = {}
+
+
+def find_prepared_schedulers(stateful: Mapping[str, Any]) -> Iterator[Refusal]:
+    """Refuse an elastic run with a scheduler that Accelerate steps once for each rank (Accelerate 1.15)."""
+    accelerate = sys.modules.get("accelerate.scheduler")
+    if accelerate is None or not can_resize():
+        return
+    for key, value in stateful.items():
+        if type(value) is accelerate.AcceleratedScheduler and value.step_with_optimizer and not value.split_batches:
+            yield Refusal(
+                "resize",
+                f"the scheduler {key} has passed through accelerator.prepare, so it advances once for each rank, and a"
+                " resize would change the schedule. Leave it out of prepare, and don't multiply its lengths by"
+                " num_processes. Or give the run a fixed size",
+                harmless_if="the rate is constant",
+                record=Messages.refuse_at_first_start,
+            )
 
 
 def _trained_keys(properties: Mapping[Property, str], names: Collection[str]) -> list[str]:

@@ -13,7 +13,7 @@ from raylaunch.state._entries.capture import EntryTraversal, rank_key
 from raylaunch.state._entries.tensors import digest_all
 from raylaunch.state._run.peers import PeerGroup
 
-#: Replaces the digest of a tensor that all ranks must have. `replicas.py` compares the values of trained tensors.
+#: Replaces the digest of a tensor that all ranks must have. Another check compares the values of trained tensors.
 _REQUIRED = -1
 
 

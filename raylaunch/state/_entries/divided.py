@@ -4,7 +4,7 @@ Distributed Muon is an example. It updates the momentum of each matrix on only o
 its history, the other ranks have no such tensor, zeros, or an outdated copy.
 
 `_saving/contents.py` looks for such optimizers at each save. Each rank then saves its own state. Only the optimizer
-knows which rank would need which part at another world size, so `resizes.py` refuses to load the state at another size.
+knows which rank would need which part at another world size, so State refuses to load the state at another size.
 An optimizer that presents its parts as DTensors isn't divided in this sense (see docs/how-to/divided-optimizers.md).
 """
 
