@@ -259,8 +259,13 @@ def is_importable(definition: object) -> bool:
     return False
 
 
-def dumps(structure: Structure | Node, known: Definitions) -> bytes:
-    """Pickle a structure or a node. `known` contains the non-importable definitions that the initial entries used."""
+def dumps(
+    structure: Structure | Node, known: Definitions, *, describe_tensor: Callable[[torch.Tensor], str] | None = None
+) -> bytes:
+    """Pickle a structure or a node. `known` contains the non-importable definitions that the initial entries used.
+
+    The results of `describe_tensor` replace the dense tensors inside other objects, such as a generator's state.
+    """
 
     class StructurePickler(cloudpickle.Pickler):  # type: ignore[misc]
         def reducer_override(self, value: object) -> Any:
@@ -269,6 +274,8 @@ def dumps(structure: Structure | Node, known: Definitions) -> bytes:
                 if known.get(name) is value or (value.__module__ == "__main__" and is_importable(value)):
                     return find_definition, name
                 return super().reducer_override(value)
+            if describe_tensor is not None and type(value) is torch.Tensor and value.layout is torch.strided:
+                return str, (describe_tensor(value),)
             return NotImplemented
 
     file = io.BytesIO()

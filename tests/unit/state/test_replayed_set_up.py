@@ -213,6 +213,21 @@ def test_the_set_up_may_cast_and_tie_parameters(tmp_path, change):
     assert model[0].weight.unique().tolist() == [2]
 
 
+@pytest.mark.parametrize("draws", [False, True])
+def test_a_generator_of_torch_counts_as_changed_only_after_a_draw(tmp_path, caplog, draws):
+    numbers = []
+    for total in (1, 2):
+        become_a_new_process()
+        generator = torch.Generator().manual_seed(0)
+        with raylaunch.State({"generator": generator}, path=tmp_path) as state:
+            ballast = [torch.ones(1) for _ in range(1000)]  # The next tensors get other addresses.
+            if draws and total == 2:
+                torch.rand(len(ballast), generator=generator)
+            numbers += [torch.rand((), generator=generator).item() for _ in state.steps(total)]
+    assert numbers == torch.rand(2, generator=generator.manual_seed(0)).tolist()
+    assert len(reports(caplog)) == draws
+
+
 def test_a_late_entry_begins_from_its_saved_value(tmp_path):
     for _ in range(2):
         become_a_new_process()
