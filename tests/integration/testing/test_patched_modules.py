@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 
 import raylaunch
+from tests.helpers.tiers import mostly_nightly
 
 PROJECT = """
 SETTINGS = {"target": "production"}
@@ -36,12 +37,15 @@ def project(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     ("name", "apply"),
-    [
-        ("publish", lambda _: mock.patch("patched_project.publish").start()),
-        ("publish", lambda patcher: patcher.setattr("patched_project.publish", lambda: "fake")),
-        ("Uploader", lambda _: mock.patch("patched_project.Uploader.send").start()),
-        ("SETTINGS", lambda _: mock.patch.dict("patched_project.SETTINGS", target="test").start()),
-    ],
+    mostly_nightly(
+        [
+            pytest.param("publish", lambda _: mock.patch("patched_project.publish").start()),
+            pytest.param("publish", lambda patcher: patcher.setattr("patched_project.publish", lambda: "fake")),
+            pytest.param("Uploader", lambda _: mock.patch("patched_project.Uploader.send").start()),
+            pytest.param("SETTINGS", lambda _: mock.patch.dict("patched_project.SETTINGS", target="test").start()),
+        ],
+        first_tier=1,
+    ),
     ids=["mock", "monkeypatch", "method", "dict"],
 )
 def test_a_patch_that_the_ranks_would_miss_is_refused(one_node, project, monkeypatch, name, apply):
