@@ -32,6 +32,7 @@ IDLE_LINES = 4
 NODE_LINES = 5
 MESSAGE_LINES = 4
 METRIC_LINES = 3
+COMMAND_LINES = 4
 #: Longer lines are truncated.
 LINE_LENGTH = 160
 
@@ -63,11 +64,13 @@ def format_table(runs: Sequence[RunStatus], now: float, *, whole_week: bool = Fa
 
 
 def format_details(status: RunStatus, now: float, *, selection: str = "") -> str:
-    """Return the details of a run, in at most 34 lines. `selection` has the arguments by which commands find it."""
+    """Return the details of a run, in at most 37 lines. `selection` has the arguments by which commands find it."""
     ended = status.state in ENDED
     lines = [("run", f"{status.run}: {_format_state(status, now)}")]
-    identity = {"command": status.command, "commit": status.commit}
-    lines += [(title, printable(text)) for title, text in identity.items() if text]
+    for title, text in (("command", status.command), ("commit", status.commit)):
+        lines += _with_title(
+            title, textwrap.wrap(printable(text), LINE_LENGTH - 10, max_lines=COMMAND_LINES, break_on_hyphens=False)
+        )
     if job_stop := describe_job_stop(status):
         lines.append(("stopped", job_stop))
     if status.step >= 0:

@@ -50,8 +50,18 @@ def project(tmp_path, monkeypatch):
 )
 def test_a_patch_that_the_ranks_would_miss_is_refused(one_node, project, monkeypatch, name, apply):
     apply(monkeypatch)
-    with pytest.raises(raylaunch.RunFailedError, match=f"'{name}' of the module patched_project .* a patch of this"):
+    with pytest.raises(raylaunch.RunFailedError, match=f"has patched '{name}' of the module patched_project"):
         raylaunch.run(project.train, **OPTIONS)
+
+
+def test_a_function_that_imports_the_patched_name_itself_is_refused(one_node, project):
+    def train():
+        from patched_project import publish
+
+        return publish()
+
+    with mock.patch("patched_project.publish"), pytest.raises(raylaunch.RunFailedError, match="has patched 'publish'"):
+        raylaunch.run(train, **OPTIONS)
 
 
 def test_a_patch_inside_the_ranks_or_of_another_name_is_accepted(one_node, project):

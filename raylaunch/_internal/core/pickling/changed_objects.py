@@ -64,6 +64,8 @@ from raylaunch._internal.private_apis.mock_private import active_patches
 #: For the key of a variable, the paths through which the ranks' code takes values.
 _Paths = dict[Any, set[tuple[str, ...]]]
 _WHOLE_OBJECT = ()
+#: Takes the place of a file and a line for a test's patch.
+_PATCH = "<patch>"
 #: Whether a run of this driver has got past the checks of its call. Nobody may be watching the driver's later runs, so
 #: a harmless difference doesn't refuse them. `driver/outcome.py` sets this variable.
 has_driver_trained = False
@@ -84,7 +86,7 @@ Changes = dict[tuple[str, str], Change | None]
 
 def find_changes(call: Any, pickler: ImportedObjectsMixin) -> Changes:
     """Return the variables of modules that the driver's script may change."""
-    candidates = [*_script_uses(), *itertools.starmap(_use_of_patch, active_patches())]
+    candidates = [*itertools.starmap(_use_of_patch, active_patches()), *_script_uses()]
     suspects = [(use, variable) for use in candidates for variable in _changed_variables(use, pickler)]
     libraries = {None, *(_library_of_module(module) for _, (module, _) in suspects)}
     read, handled = _follow(call, pickler, libraries) if suspects else ({}, set())
@@ -94,6 +96,8 @@ def find_changes(call: Any, pickler: ImportedObjectsMixin) -> Changes:
         key = key_of(name, value)
         uses = [use for use, variable in suspects if variable == (module, name)]
         missed = [use for use in uses if not handled & {key, (key, use.path, use.action)}]
+        if (key, CALL) in handled:  # The call may set the variable up, but it doesn't repeat a patch.
+            missed = [use for use in missed if use.place == _PATCH]
         if key in read and missed:
             changes[module, name] = _describe_change(value, missed, paths=read[key], max_work=_max_work(changes))
     return changes
@@ -140,6 +144,13 @@ def refuse_missed_changes(changes: Changes) -> None:
             continue
         own = vars(own_module).get(name)
         if change.is_swept or _fingerprints(own, change.parts, max_work=_max_work(changes)) != change.parts:
+            if change.place == _PATCH:
+                raise ConfigError(
+                    f"the test has patched {name!r} of the module {module}, but a rank imports that module afresh, and"
+                    " would run the real code. Remove the patch from the test and its fixtures, and apply it in the"
+                    " function that the ranks call, as the guide 'Test distributed code' shows under 'Patch inside the"
+                    " ranks'"
+                )
             problem = "gets a value for each run" if change.is_swept else "has other values"
             raise ConfigError(
                 f"{name!r} of the module {module} {problem} in the driver, which may have changed it at {change.place}."
@@ -173,7 +184,7 @@ def _script_uses() -> list[Use]:
 
 def _use_of_patch(target: Any, name: str) -> Use:
     """Describe a test's patch as an assignment. The source wouldn't show one that names its target in a string."""
-    use = Use({}, "", target, (name,), ASSIGN, place="a patch of this test", is_attribute=True, is_imported=False)
+    use = Use({}, "", target, (name,), ASSIGN, place=_PATCH, is_attribute=True, is_imported=False)
     is_module = issubclass(type(target), ModuleType)
     return dataclasses.replace(use, scope=vars(target), name=name, value=None, path=()) if is_module else use
 
@@ -276,10 +287,14 @@ def _follow(call: Any, pickler: ImportedObjectsMixin, libraries: set[str | None]
 
 
 def _taken_over(uses: list[Use]) -> set[Any]:
-    """Return the keys of the variables that a function imports itself, and then either changes or doesn't use."""
+    """Return the keys of the variables that a function imports itself, and then either changes or doesn't use.
+
+    For a variable that the function calls, the result has the key together with `CALL`.
+    """
     imported = [use for use in uses if use.is_imported]
     unused = {_key(use) for use in imported} - {_key(use) for use in imported if use.action != IMPORT}
-    return unused | {_key(use) for use in imported if use.action in (ASSIGN, UPDATE, CALL)}
+    called = {(_key(use), CALL) for use in imported if use.action == CALL}
+    return unused | called | {_key(use) for use in imported if use.action in (ASSIGN, UPDATE)}
 
 
 def _key(use: Use) -> Any:
