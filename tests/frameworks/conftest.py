@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,14 @@ from tests.helpers.harness import nothing_is_left
 @pytest.fixture(autouse=True)
 def _patient_with_samples(monkeypatch):
     monkeypatch.setattr(data, "SAMPLE_SECONDS", SAMPLE_SECONDS)
+
+
+@pytest.fixture(autouse=True)
+def _without_lightnings_seed() -> Iterator[None]:
+    """`seed_everything` sets these variables, from which the ranks of later tests would seed themselves."""
+    yield
+    for name in ("PL_GLOBAL_SEED", "PL_SEED_WORKERS"):
+        os.environ.pop(name, None)
 
 
 @pytest.fixture
