@@ -23,7 +23,7 @@ class BackgroundJob:
     def __init__(self) -> None:
         #: The outcome of the last function, until `take` is called.
         self.future: Future[None] | None = None
-        #: Whoever waits for the function sets this event, which ends a preparation.
+        #: A thread sets this event before it waits for the job. A preparation then stops early.
         self.is_awaited = threading.Event()
         self._select_gpu = None
         if torch.cuda.is_initialized():  # Threads default to GPU 0.

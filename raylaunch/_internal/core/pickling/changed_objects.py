@@ -183,7 +183,7 @@ def _script_uses() -> list[Use]:
 
 
 def _use_of_patch(target: Any, name: str) -> Use:
-    """Describe a test's patch as an assignment. The source wouldn't show one that names its target in a string."""
+    """Describe a test's patch as an assignment. The search of the source misses a target that is a string."""
     use = Use({}, "", target, (name,), ASSIGN, place=_PATCH, is_attribute=True, is_imported=False)
     is_module = issubclass(type(target), ModuleType)
     return dataclasses.replace(use, scope=vars(target), name=name, value=None, path=()) if is_module else use
