@@ -43,6 +43,7 @@ from raylaunch.state._format import (
     Definitions,
     Leaf,
     Node,
+    Property,
     SavedContainer,
     SavedObject,
     SavedValue,
@@ -269,6 +270,8 @@ def dumps(
 
     class StructurePickler(cloudpickle.Pickler):  # type: ignore[misc]
         def reducer_override(self, value: object) -> Any:
+            if type(value) is Leaf or type(value) is Property:  # There are thousands, and the default is far slower.
+                return type(value), tuple(value)
             if isinstance(value, (type, types.FunctionType)):
                 name = name_of(value)
                 if known.get(name) is value or (value.__module__ == "__main__" and is_importable(value)):
