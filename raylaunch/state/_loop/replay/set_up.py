@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping
 from dataclasses import replace
 
+from raylaunch._garbage import garbage_collector_paused
 from raylaunch.state._entries import tree
 from raylaunch.state._format import NO_LOOP, Structure
 from raylaunch.state._loop.replay.entries import EntryBackup, EntryPart, compute_checksums, compute_fingerprints
@@ -117,6 +118,7 @@ class SetUpReplay:
         if not (status.kind == "epochs" and status.position.samples and status.remaining):
             self._contents.read_again = None  # No prologue will be replayed.
 
+    @garbage_collector_paused()
     def _find_changes(self) -> set[EntryPart]:
         """Return the parts that differ on any rank. torch's version counters would miss `data` and CUDA graphs."""
         if not self._backups:
