@@ -36,7 +36,6 @@ from raylaunch.state._entries.tensors import (
     PLAIN_TYPES,
     Chunk,
     TensorDescriber,
-    TensorLayout,
     is_sharded,
     local_shard,
     memory_key,
@@ -397,10 +396,9 @@ class EntryTraversal:
             if child_key in self.frozen and child_key in self._skipped:
                 self.tensors[child_key] = value
                 continue
-            stored_key, layout = self._store(
-                child_key, value, inner_scope, is_buffer=name in buffers, must_be_finite=is_trained
+            items[name] = self._store(
+                child_key, value, inner_scope, origin=child_key, is_buffer=name in buffers, must_be_finite=is_trained
             )
-            items[name] = layout.leaf(stored_key, origin=child_key)
         return SavedContainer(cls=dict, items=items, attributes={}, option=None, origin=None)
 
     def _record_parameter(self, key: str, parameter: nn.Parameter, tensor: torch.Tensor) -> None:
@@ -506,17 +504,30 @@ class EntryTraversal:
         must_be_finite = is_trained or is_wrapped_parameter or is_optimizer_state
         # The ranks of a stage aren't searched for tensors that differ, so each saves its own untrained tensors.
         is_buffer = self._stage is not None and not must_be_finite
-        stored_key, layout = self._store(key, tensor, scope, is_buffer=is_buffer, must_be_finite=must_be_finite)
-        return layout.leaf(stored_key, is_parameter=is_parameter, requires_grad=is_trained, origin=origin)
+        return self._store(
+            key,
+            tensor,
+            scope,
+            origin=origin,
+            is_buffer=is_buffer,
+            must_be_finite=must_be_finite,
+            is_parameter=is_parameter,
+            requires_grad=is_trained,
+        )
 
     def _store(
-        self, key: str, tensor: torch.Tensor, scope: VisitScope, *, is_buffer: bool, must_be_finite: bool
-    ) -> tuple[str, TensorLayout]:
-        """Create a chunk for a tensor, unless another tensor with the same memory already has a chunk.
-
-        Returns:
-            The key under which the values are stored, and the tensor's layout.
-        """
+        self,
+        key: str,
+        tensor: torch.Tensor,
+        scope: VisitScope,
+        *,
+        origin: str | None,
+        is_buffer: bool,
+        must_be_finite: bool,
+        is_parameter: bool = False,
+        requires_grad: bool = False,
+    ) -> Leaf:
+        """Return a tensor's leaf, and create a chunk unless another tensor with the same memory already has one."""
         if self.tensors.setdefault(key, tensor) is not tensor:
             raise StateError(f"two tensors have the same dotted name, {key}. Rename one of them")
 
@@ -524,7 +535,8 @@ class EntryTraversal:
         layout = self._describer.layout(tensor, local)
         memory = (local.data_ptr(), layout)
         if memory in self._stored_keys:
-            return self._stored_keys[memory], layout
+            stored_key = self._stored_keys[memory]
+            return layout.leaf(stored_key, is_parameter=is_parameter, requires_grad=requires_grad, origin=origin)
 
         is_buffer = is_buffer or key in self._differing
         is_plain = layout.sharding is None
@@ -542,10 +554,9 @@ class EntryTraversal:
 
         is_replicated = is_plain and not (scope.per_rank or is_buffer or is_pipeline)
         chunks = self.replicated if is_replicated else self.rank_local
-        chunks.append(
-            Chunk(leaf=layout.leaf(stored_key), offsets=layout.offsets, tensor=local, must_be_finite=must_be_finite)
-        )
-        return stored_key, layout
+        leaf = layout.leaf(stored_key, is_parameter=is_parameter, requires_grad=requires_grad, origin=origin)
+        chunks.append(Chunk(leaf=leaf, offsets=layout.offsets, tensor=local, must_be_finite=must_be_finite))
+        return leaf
 
     def _is_stored(self, tensor: torch.Tensor) -> bool:
         local = local_shard(tensor)
