@@ -1,6 +1,7 @@
 """`check_resume` finds each pattern that State cannot see, from the tables in how-to/state.md and testing.md.
 
-The pattern with cuDNN needs a GPU, and a repeated log line doesn't change the result.
+The pattern with cuDNN needs a GPU. The two programs with a caught exception raise it themselves after the restart,
+because `check_resume` raises none.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Dataset
 
 import raylaunch
 from raylaunch.testing import check_resume
@@ -41,6 +42,14 @@ def prefetched_batch(training):
         for _ in state.steps(8):
             training.step(batch)
             batch = torch.randn(8, 4)
+
+
+def hidden_state(training):
+    hidden = torch.zeros(8, 4)
+    with raylaunch.State(training.entries) as state:
+        for _ in state.steps(8):
+            hidden = hidden / 2 + torch.randn(8, 4)
+            training.step(hidden)
 
 
 def own_average(training):
@@ -80,6 +89,13 @@ def plain_loader_beside_the_loader_of_state(training):
         batches = state.loader(training.data, global_batch_size=8).endless()
         for _ in state.steps(8):
             training.step(next(batches) + next(others))
+
+
+def plain_loader_beside_an_entry_in_per_rank(training):
+    batches = iter(DataLoader(training.data, batch_size=8))
+    with raylaunch.State(training.entries, per_rank={"losses": []}) as state:
+        for _ in state.steps(8):
+            state["losses"].append(training.step(next(batches)))
 
 
 def prefetching_wrapper(training):
@@ -138,6 +154,29 @@ def mode_that_is_set_once(_training):
             training.step()
 
 
+class ScaledData(Dataset):
+    def __init__(self, data):
+        self.data = data
+        self.scale = 1
+
+    def __len__(self):
+        return len(self.data)
+
+    def __getitem__(self, index):
+        return self.data[index] * self.scale
+
+
+def attribute_of_a_dataset_that_is_set_once(training):
+    dataset = ScaledData(training.data)
+    with raylaunch.State(training.entries) as state:
+        loader = state.loader(dataset, global_batch_size=32)
+        for epoch in state.epochs(4):
+            if epoch == 1:
+                dataset.scale = 0.5
+            for _, batch in loader:
+                training.step(batch)
+
+
 def tensors_tied_in_the_loop(training):
     tensors = {"first": torch.zeros(4), "second": torch.zeros(4)}
     with raylaunch.State({**training.entries, "tensors": tensors}) as state:
@@ -186,17 +225,26 @@ def else_clause(training):
     return "early stop"
 
 
-COMMON = [best_loss_in_a_variable, own_generator, prefetched_batch, own_average, generator_of_batches]
+#: One program for each row of the table in how-to/state.md, in the order of the rows.
+COMMON = [
+    best_loss_in_a_variable,
+    own_generator,
+    prefetched_batch,
+    own_average,
+    generator_of_batches,
+    enumerated_loader,
+]
 RARE = [
+    hidden_state,
     average_created_in_the_loop,
-    loader_with_its_own_sampler,
     plain_loader_beside_the_loader_of_state,
+    plain_loader_beside_an_entry_in_per_rank,
     prefetching_wrapper,
     islice_of_the_loader,
-    enumerated_loader,
     buffer_that_is_not_persistent,
     communication_hook_with_a_memory,
     mode_that_is_set_once,
+    attribute_of_a_dataset_that_is_set_once,
     tensors_tied_in_the_loop,
     evaluation_with_persistent_workers,
     break_after_a_caught_exception,
@@ -208,6 +256,13 @@ RARE = [
 @pytest.mark.usefixtures("forked_rehearsals")
 @pytest.mark.parametrize("program", [*COMMON, *(pytest.param(program, marks=pytest.mark.nightly) for program in RARE)])
 def test_the_pattern_is_found(program):
-    """State may also refuse the pattern itself. Step 5 is the last step of the loop with an else clause."""
-    with pytest.raises((AssertionError, raylaunch.RunFailedError), match=r"has changed the training|StateError"):
+    """Step 5 is the last step of the loop with an else clause."""
+    with pytest.raises(AssertionError, match="has changed the training"):
         check_resume(lambda: program(Regression()), num_workers=1, kill_at=5)
+
+
+@pytest.mark.nightly
+@pytest.mark.usefixtures("forked_rehearsals")
+def test_a_pattern_that_state_refuses_fails_the_check():
+    with pytest.raises(raylaunch.RunFailedError, match="a DataLoader whose position is in no entry"):
+        check_resume(lambda: loader_with_its_own_sampler(Regression()), num_workers=1, kill_at=5)
