@@ -232,3 +232,49 @@ def test_without_a_path_the_state_survives_each_change_that_keeps_a_node(changin
     assert first_step > 0
     assert since_the_loss == [*range(first_step, lost_steps), *range(len(since_the_move))]
     assert f"{lost_steps} steps were lost" in caplog.text
+
+
+def count_beside_endless_preparations(enough: Path, **options) -> None:
+    """Once a step has a snapshot, each preparation of memory lasts until it is told to stop."""
+    from raylaunch.state._saving import job, pages
+    from raylaunch.state._saving.snapshots.memory import SnapshotStore
+
+    pages.MAX_UNREADY_BYTES = 0
+    job.PREPARATION_SECONDS = LONGEST
+    context = raylaunch.get_context()
+    prepare, seal = SnapshotStore.prepare, SnapshotStore.seal
+    sealed_steps = []
+
+    def prepare_late(store, sizes, should_stop):
+        if any(sealed_steps) or context.generation > 1:
+            enough.with_name(f"preparing-{context.generation}-{context.rank}").write_text(json.dumps(sealed_steps))
+            eventually(should_stop, "the end of the preparation")
+        prepare(store, sizes, should_stop)
+
+    SnapshotStore.prepare = prepare_late
+    SnapshotStore.seal = lambda store, step: (sealed_steps.append(step), seal(store, step))
+    count_until(enough, **options)
+
+
+@pytest.mark.nightly
+def test_a_lost_node_and_a_stop_interrupt_the_preparation_of_memory(changing_nodes, start, tmp_path):
+    path = tmp_path / "checkpoints"
+    arguments = {"args": (tmp_path / "never",), "kwargs": {"path": path}}
+    run = start(count_beside_endless_preparations, **arguments, num_workers=(1, 2), **ELASTIC)
+
+    def train_during_preparation(*, ranks: int) -> int:
+        generation = wait_for_steps(run, tmp_path, ranks=ranks).generation
+        run.wait_until(lambda: len(list(tmp_path.glob(f"preparing-{generation}-*"))) == ranks, "the preparations")
+        wait_for_steps(run, tmp_path, ranks=ranks, steps=len(steps_made(tmp_path, since_generation=generation)) + 3)
+        return generation
+
+    first = train_during_preparation(ranks=2)
+    snapshot_step = json.loads((tmp_path / f"preparing-{first}-0").read_text())[-1]
+    changing_nodes.kill_node(changing_nodes.nodes[1])
+    second = train_during_preparation(ranks=1)
+    cli(changing_nodes, "stop", run.id).communicate(timeout=LONGEST)
+
+    assert isinstance(run.error(), raylaunch.RunStoppedError)
+    made = steps_made(tmp_path, since_generation=second)
+    assert made == list(range(snapshot_step, snapshot_step + len(made)))
+    assert checkpoint_steps(path) == [made[-1] + 1]
