@@ -116,7 +116,8 @@ def _state_tensors(traversal: EntryTraversal, key: str, optimizers: list[Any]) -
 
 def _is_zero(tensor: torch.Tensor) -> bool:
     is_plain = type(tensor) in PLAIN_TYPES and tensor.layout is torch.strided
-    return is_plain and tensor.numel() > 0 and not tensor.bool().any()
+    # The sample spares most tensors the conversion, which takes longer than two copies.
+    return is_plain and tensor.numel() > 0 and not any(_sample(tensor)) and not tensor.bool().any()
 
 
 def _sample(tensor: torch.Tensor) -> list[complex]:
