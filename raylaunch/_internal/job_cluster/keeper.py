@@ -33,6 +33,7 @@ from raylaunch._internal.core.node.processes import (
 )
 from raylaunch._internal.core.protocol.commands import Process
 from raylaunch._internal.core.protocol.config import WorkerConfig
+from raylaunch._internal.core.protocol.rank_command import NODE_COMMAND_FILE
 from raylaunch._internal.core.system.paths import AGENT_DIRECTORY_PREFIX
 from raylaunch._internal.core.system.process_control import become_subreaper, reap_children
 
@@ -53,6 +54,9 @@ class KeeperSettings(NamedTuple):
     cwd: str | None = None
     #: The private directory of a job's node, which contains the directories of the agents.
     job_directory: str | None = None
+    #: The content of `NODE_COMMAND_FILE`, which may have secret arguments. The keeper writes that file itself, so that
+    #: a killed owner can't leave the file behind.
+    pickled_rank_command: bytes = b""
     forkserver_config: WorkerConfig | None = None
 
 
@@ -86,6 +90,8 @@ def main() -> None:
 
     with ProcessHandle(settings.owner) as owner, _forkserver_if_needed(settings.forkserver_config):
         try:
+            if settings.job_directory is not None:
+                Path(settings.job_directory, NODE_COMMAND_FILE).write_bytes(settings.pickled_rank_command)
             if settings.command:
                 _run_ray(settings, owner)
             else:
@@ -127,7 +133,7 @@ def _wait_for_owner(owner: ProcessHandle, *, timeout: float | None) -> bool:
 
 
 def _kill_processes(settings: KeeperSettings, *, parent: psutil.Process | None = None) -> None:
-    """Kill the descendants of `parent` and the marked processes, and remove the directories of a job's agents."""
+    """Kill the descendants of `parent` and the marked processes, and remove a job's files that may have secrets."""
     kill_tree(
         lambda: [*find_marked(settings.marker), *(find_tree(parent) if parent else ())],
         KILL_TIMEOUT,
@@ -138,3 +144,5 @@ def _kill_processes(settings: KeeperSettings, *, parent: psutil.Process | None =
     if settings.job_directory is not None:
         for agent_directory in Path(settings.job_directory).glob(f"{AGENT_DIRECTORY_PREFIX}*"):
             shutil.rmtree(agent_directory, ignore_errors=True)
+        with contextlib.suppress(OSError):  # Both the keeper and its owner come here.
+            Path(settings.job_directory, NODE_COMMAND_FILE).unlink()

@@ -18,7 +18,6 @@ from raylaunch._internal.core.driver import discovery
 from raylaunch._internal.core.node.helper_process import HelperError, read_log_tail
 from raylaunch._internal.core.node.processes import ProcessHandle
 from raylaunch._internal.core.protocol.control_page import RankSteps, read_steps
-from raylaunch._internal.core.protocol.rank_command import NODE_COMMAND_FILE
 from raylaunch._internal.core.protocol.rank_link import CONTROL_PAGE_SUFFIX
 from raylaunch._internal.core.system import own_ray
 from raylaunch._internal.core.system.cgroups import usable_cpus
@@ -145,10 +144,10 @@ def ray_node(
         command=command,
         cwd=os.getcwd(),
         job_directory=directory,
+        pickled_rank_command=pickle.dumps(job.rank_command),
         forkserver_config=job.forkserver_config,
     )
     try:
-        Path(directory, NODE_COMMAND_FILE).write_bytes(pickle.dumps(job.rank_command))
         node_keeper = keeper.Keeper(settings, log_directory=directory, environ=environ)
     except (HelperError, OSError) as error:
         raise ConnectionError(f"Ray can't start on {socket.gethostname()}: {error}") from error

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 #: With more ranks than this, the console shows only the first and the last rank. The last rank is included because it
 #: computes the loss in pipeline parallelism.
 MAX_SHOWN_RANKS = 16
-#: In a job's cluster, each launcher pickles its `RankCommand` to this file in its directory.
+#: In a job's cluster, this file in a launcher's directory has its pickled `RankCommand` while its node runs.
 NODE_COMMAND_FILE = "command.pickle"
 
 
