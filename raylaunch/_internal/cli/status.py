@@ -98,7 +98,7 @@ def format_details(status: RunStatus, now: float, *, selection: str = "") -> str
     if status.excluded_reserved_nodes and not ended:
         names = ", ".join(status.excluded_reserved_nodes)
         lines += _with_title("excluded", [f"nodes that the run still reserves: {names}", REPLACEMENT_ADVICE])
-    lines += _with_title("warnings", _message_lines(status.warnings))
+    lines += _with_title("notes", _message_lines(status.warnings))
     lines += _with_title("messages", _message_lines(status.messages))
 
     driver = f"process {status.driver_pid} on {status.driver_address} (node {short_id(status.driver_node_id)})"

@@ -41,6 +41,8 @@ def test_status_and_report_show_the_command_the_commit_and_states_messages(one_n
         assert f"{git(tmp_path, 'rev-parse', 'HEAD')} (edited)" in text
         assert "State: continuing from the snapshot of step" in text
         assert "out of GPU memory with micro-batches of 8 samples" in text
+    assert "\nnotes " in format_details(status, time.time()), "a resume is no warning"
+    assert "<h2>Notes and warnings</h2>" in report
     assert "&lt;b&gt;" in report
     files = [file for file in (tmp_path / "runs").rglob("*") if file.is_file()]
     assert [file for file in files if b"hunter22" in file.read_bytes()] == []

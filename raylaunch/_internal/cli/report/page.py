@@ -332,7 +332,7 @@ def _warning_rows(history: History) -> list[Row]:
     for warning in history.warnings:
         groups[_mask_numbers(warning.text)].append(warning)
     return [
-        {"warning": group[-1].text, "times": f"{len(group):,}", "last": _format_time(group[-1].at)}
+        {"message": group[-1].text, "times": f"{len(group):,}", "last": _format_time(group[-1].at)}
         for group in groups.values()
     ]
 
