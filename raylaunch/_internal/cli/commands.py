@@ -102,7 +102,7 @@ def _add_status(commands: Any) -> None:
 
 
 def _status(args: argparse.Namespace) -> int:
-    from raylaunch._internal.cli.runs import RunFinder
+    from raylaunch._internal.cli.runs import LOG_DIR_ADVICE, RunFinder
     from raylaunch._internal.cli.status import format_details, format_table
 
     with RunFinder() as finder:
@@ -119,6 +119,8 @@ def _status(args: argparse.Namespace) -> int:
         _print(format_details(statuses[0], time.time(), selection=shlex.join(selection)))
     else:
         _print(format_table(statuses, time.time(), whole_week=bool(default_log_dir())))
+        if not statuses and not args.log_dir:
+            _print_stderr(f"raylaunch status: {LOG_DIR_ADVICE}")
     return 0
 
 

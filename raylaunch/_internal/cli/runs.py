@@ -36,6 +36,10 @@ DRIVER_TIMEOUT = 30.0
 
 #: Poll interval while waiting for the run to end. Ray's key-value store has no notifications.
 POLL_INTERVAL = 0.2
+LOG_DIR_ADVICE = (
+    "If the run had a log directory, `raylaunch status --log-dir DIR` shows it, even after its end."
+    " `logs` and `report` take that option too"
+)
 
 
 class WhichRunError(ConfigError):
@@ -95,12 +99,14 @@ class RunFinder(contextlib.ExitStack):
         if not runs and len(cluster_errors) == len(clusters):
             if cluster_errors:
                 raise ConnectionError("; ".join(self.doubts))
+            if stored and ONLY_LOG_DIR in os.environ:  # The clusters don't matter, and the user knows the option.
+                raise ConfigError("; ".join(self.doubts))
             message = (
                 f"{NO_CLUSTER}, and none has left a run here. If you have just launched a run here, wait until Ray has"
                 " started. Otherwise, run this command on a node of your cluster. If the run was started with"
                 " RAY_TMPDIR or TMPDIR, set that variable to the same value. For a job of Slurm, use"
                 " `srun --jobid=JOB --overlap --nodes=1 --ntasks=1 raylaunch ...`, or afterwards `raylaunch report`."
-                " If the run had a log_dir, give that directory to `status`, `logs` or `report` with --log-dir"
+                f" {LOG_DIR_ADVICE}"
             )
             raise ConfigError(with_other_users_clusters("; ".join([*self.doubts, message])))
         return sorted(runs, key=lambda candidate: candidate.status.started)
@@ -145,6 +151,8 @@ class RunFinder(contextlib.ExitStack):
             message = "; ".join([str(error), *self.doubts])
             if not address_from_env() and not isinstance(error, WhichRunError):
                 message = with_other_users_clusters(message)
+            if ended and ONLY_LOG_DIR not in os.environ and not isinstance(error, WhichRunError):
+                message += f". {LOG_DIR_ADVICE}"
             raise type(error)(message) from None
 
     def _find_submission(self, path: str) -> FoundRun:

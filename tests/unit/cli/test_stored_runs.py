@@ -14,10 +14,13 @@ import pytest
 
 import raylaunch
 from raylaunch._internal import cli
+from raylaunch._internal.cli import runs as run_finding
+from raylaunch._internal.cli.clusters import FoundCluster
 from raylaunch._internal.cli.journals import journals_of, status_of
 from raylaunch._internal.core.system.run_folders import link_latest
 from raylaunch._internal.plugins.status import driver_files as status_files
 from raylaunch._internal.plugins.status.coordinator import Activity
+from tests.helpers.advice import command_in
 from tests.helpers.specs import make_status
 from tests.helpers.submissions import submit
 
@@ -134,6 +137,30 @@ def test_the_suggested_command_shows_the_same_submission(empty_machine, tmp_path
     for arguments, text in [([str(first)], "first\n"), (["job", "--log-dir", str(runs)], "second\n")]:
         command = output("status", *arguments).rpartition(", raylaunch ")[2]
         assert output(*shlex.split(command)) == text
+
+
+@pytest.mark.parametrize("has_cluster", [False, True])
+@pytest.mark.parametrize("arguments", [["status"], ["status", "job"], ["logs", "job"], ["report", "job"]])
+def test_the_advice_for_a_missing_run_finds_it(empty_machine, tmp_path, monkeypatch, capsys, arguments, has_cluster):
+    submit(tmp_path / "runs", "job", "", Activity.FINISHED)
+    if has_cluster:
+        monkeypatch.setattr(run_finding, "running_clusters", lambda: [FoundCluster("127.0.0.1:1")])
+        monkeypatch.setattr(run_finding.RunFinder, "_query_statuses", lambda *_: [])
+        monkeypatch.setattr(run_finding, "coordinated_runs", set)
+    cli.main(arguments)
+    _, *advised = command_in(capsys.readouterr().err, "raylaunch status")
+
+    assert cli.main([word.replace("DIR", str(tmp_path / "runs")) for word in advised]) == 0
+    assert capsys.readouterr().out.splitlines()[1].split()[:2] == ["job", "finished"]
+
+
+@pytest.mark.parametrize("folder", ["", "absent"])
+def test_a_log_directory_without_runs_brings_no_advice_about_clusters(empty_machine, tmp_path, capsys, folder):
+    assert cli.main(["status", "--log-dir", str(tmp_path / folder)]) == 2
+    message = capsys.readouterr().err
+    assert str(tmp_path / folder) in message
+    assert "cluster" not in message
+    assert "--log-dir" not in message
 
 
 def test_a_damaged_submission_is_named(log_dir, output, caplog):
