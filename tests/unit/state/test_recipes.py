@@ -687,3 +687,21 @@ def test_a_remedy_on_ranks(cluster, tmp_path, program):
         return True
 
     assert cluster.run("aa", on_ranks, agents=False) == [True, True]
+
+
+def test_the_samples_are_read_in_order(tmp_path):
+    batches = []
+    code = recipe("Read the samples in order").replace("s3://bucket", str(tmp_path)).replace("epochs(90)", "epochs(2)")
+    run_recipe(code, Training(), train_step=batches.append)
+    assert torch.cat(batches).tolist() == 2 * list(range(3 * 512))
+
+
+def test_a_value_of_one_rank_resumes(tmp_path):
+    def program(training):
+        def train_step(batch):
+            training.step(batch)
+            return training.loss(batch).item()
+
+        return run_recipe(recipe("Keep a value for each rank"), training, train_step=train_step)["state"]["loss_sum"]
+
+    assert assert_resumes_exactly(program, tmp_path) > 0
