@@ -40,7 +40,7 @@ GPU_PYTEST := $(CUDA_VENV)/bin/pytest --dist load --maxschedchunk=1 --max-worker
 .PHONY: help demo examples test test-slow test-integration test-all test-hosts test-slurm slurm-packages test-s3 test-cuda test-gpu install-gpu-tests test-beside-gpus soak test-frameworks matrix bench bench-gpu lint types docs test-dist clean
 
 help:
-	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 19
+	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' Makefile | expand -t 19
 
 # Updated when one of these files has changed, or after a failed installation.
 $(DEMO_READY): pyproject.toml constraints.txt
