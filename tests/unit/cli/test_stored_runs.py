@@ -141,7 +141,8 @@ def test_the_suggested_command_shows_the_same_submission(empty_machine, tmp_path
 
 @pytest.mark.parametrize("has_cluster", [False, True])
 @pytest.mark.parametrize("arguments", [["status"], ["status", "job"], ["logs", "job"], ["report", "job"]])
-def test_the_advice_for_a_missing_run_finds_it(empty_machine, tmp_path, monkeypatch, capsys, arguments, has_cluster):
+@pytest.mark.usefixtures("empty_machine")
+def test_the_advice_for_a_missing_run_finds_it(tmp_path, monkeypatch, capsys, arguments, has_cluster):
     submit(tmp_path / "runs", "job", "", Activity.FINISHED)
     if has_cluster:
         monkeypatch.setattr(run_finding, "running_clusters", lambda: [FoundCluster("127.0.0.1:1")])
