@@ -32,7 +32,13 @@ class Capturer:
         return self._contents.capture(step, replace(position, lost_steps=self.lost_steps))
 
     def check_tensors(self, capture: CapturedState) -> None:
-        self._contents.check_tensors(capture)
+        """Raise `StateError` unless it is safe to save replicated tensors once, and to omit frozen parameters."""
+        contents = self._contents
+        contents.value_check.require_equal_replicas(capture)
+        contents.value_check.require_equal_copies(
+            capture.rank_local, step=capture.step, has_stepped=contents.has_stepped
+        )
+        contents.skipped.require_unchanged(capture.skipped)
         self.checked_signature = capture.signature()
 
     @contextlib.contextmanager

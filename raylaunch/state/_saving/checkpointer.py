@@ -233,9 +233,10 @@ class Checkpointer:
                     torch.Tensor.copy_(*deferred_copies.pop())
         finally:
             self._snapshotter.may_overwrite.set()
+        value_check = self._contents.value_check
         if not is_finite:
-            self._contents.require_finite(chunks, step=capture.step, peers=store.peers)
-        self._contents.finite_step = max(self._contents.finite_step, capture.step)
+            value_check.require_finite(chunks, step=capture.step, peers=store.peers)
+        value_check.finite_step = max(value_check.finite_step, capture.step)
         write = functools.partial(store.write, capture, chunks, kind, completes)
         is_permanent = store.peers.gather(kind)[0] == "permanent"
         if is_permanent:

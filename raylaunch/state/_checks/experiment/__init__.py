@@ -7,6 +7,7 @@ Begin with `table.py`:
     hyperparameters.py  applies either the saved rates or the program's
     lambdas.py          finds a `LambdaLR` whose function contradicts its saved rate
     settings.py         the rows of the model's settings
+    models.py           applies the rule to these rows
     libraries.py        the libraries' releases and defaults, which an upgrade may change
     seeds.py            the row of the seed
     totals.py           finds a loop's total that has followed the world size

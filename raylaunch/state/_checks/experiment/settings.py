@@ -26,11 +26,10 @@ from torch import nn
 from torch.nn.modules.lazy import LazyModuleMixin
 from torch.overrides import TorchFunctionMode
 
-from raylaunch._internal.failures.errors import StateError
 from raylaunch.state._checks.experiment.libraries import read_defaults, read_releases
 from raylaunch.state._checks.experiment.table import Table, find_differences
 from raylaunch.state._entries.objects import make_name_unwrapper
-from raylaunch.state._run.messages import FRESH_START_ADVICE, Messages, summarize
+from raylaunch.state._run.messages import summarize
 
 #: The attribute that marks a module of an earlier training. Unlike a set of modules, it also covers their deep copies.
 _USED_FLAG = "_raylaunch_has_trained"
@@ -184,15 +183,6 @@ def _has_other_number(name: str, row: list[str], *, saved: list[str], defaults: 
         }
 
     return bool(find_differences(saved=read_numbers(saved), program=read_numbers(row, omitted=defaults)))
-
-
-def refuse(problem: str, messages: Messages, *, is_driven: bool) -> None:
-    """Raise `StateError` for the result of `find_other_settings`, with advice for the user of State or a framework."""
-    if is_driven:
-        advice = 'To accept the new settings, pass ignore_warnings=["settings"] to Snapshots or train'
-        raise StateError(f"{problem}. {FRESH_START_ADVICE}, or another output_dir for Trainer. {advice}")
-    harmless_if = "the saved weights should continue with the new settings"
-    messages.refuse_at_once("settings", f"{problem}. {FRESH_START_ADVICE}", harmless_if=harmless_if)
 
 
 def _shorten(fields: list[str], *, other: list[str]) -> str:
