@@ -38,7 +38,8 @@ def test_the_driver_keeps_nothing_of_old_generations(one_node, start, monkeypatc
         context.progress(context.generation)
         if context.generation in (10, 35):
             time.sleep(600)
-        assert context.generation > 35
+        if context.generation <= 35:
+            raise RuntimeError
 
     monkeypatch.setattr(coordinator_link, "MAX_HISTORY_EVENTS", 10)
     run = start(train, max_restarts=-1, **light_forks())

@@ -24,7 +24,10 @@ from raylaunch.state._run.run_link import is_restart
 from raylaunch.state._saving.contents import StateContents
 
 _CODE = "the code between the State and its loop"
-_ADVICE = "The loop begins from the saved values. To keep such a change, as of a rate, call state.save() after it"
+_ADVICE = (
+    "The loop begins from the saved values, which is right if that code only initializes them. To keep a deliberate"
+    " change, as of a rate, call state.save() after it"
+)
 #: The key of the backup that covers all entries without a backup of their own.
 _MAIN = ""
 
