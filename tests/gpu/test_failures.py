@@ -53,7 +53,7 @@ NEEDS_KERNELS = pytest.mark.real_gpu("assertions in kernels")
         (run_out_of_memory, "actor", "out of memory"),
         pytest.param(use_a_wrong_label, "actor", "device-side assert", marks=NEEDS_KERNELS),
         pytest.param(use_a_wrong_label, "process", "device-side assert", marks=NEEDS_KERNELS),
-        (sleep_forever, "actor", "sleep_forever"),
+        pytest.param(sleep_forever, "actor", "sleep_forever", marks=pytest.mark.nightly),
     ],
 )
 def test_the_failed_rank_is_the_root_cause(two_nodes, fault, isolation, named):

@@ -97,6 +97,7 @@ def test_a_background_checkpoint_is_evaluated_with_rows_on_the_cpu(two_nodes, tm
     assert list(ranks) == [{"sum": 48.0, "rows": [("cpu", [2.0] * 4)] * 6}] * 2
 
 
+@pytest.mark.nightly
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # Ray Train's imports cause these warnings.
 def test_a_program_for_ray_train_trains(two_nodes, tmp_path, gpu_count):
     from ray.train import RunConfig, ScalingConfig
@@ -114,6 +115,7 @@ def test_a_program_for_ray_train_trains(two_nodes, tmp_path, gpu_count):
     assert result["gradient"] == 2.0
 
 
+@pytest.mark.nightly
 def test_actors_survive_a_kill_and_shrink_and_grow(two_nodes, tmp_path, gpu_count):
     reports = []
 

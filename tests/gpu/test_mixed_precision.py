@@ -18,7 +18,13 @@ def compare(name, folder):
 
 
 @pytest.mark.parametrize(
-    "name", ["fsdp2", "trainer_fp16", pytest.param("trainer_lora_bf16", marks=pytest.mark.nightly), "lightning_fp16"]
+    "name",
+    [
+        "fsdp2",
+        "trainer_fp16",
+        pytest.param("trainer_lora_bf16", marks=pytest.mark.nightly),
+        pytest.param("lightning_fp16", marks=pytest.mark.nightly),
+    ],
 )
 def test_a_killed_rank_changes_no_weight(two_nodes, tmp_path, caplog, name):
     caplog.set_level("INFO", logger="raylaunch")
