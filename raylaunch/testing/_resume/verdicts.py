@@ -107,10 +107,11 @@ def judge_resize(
         )
 
     factor = RESIZE_TOLERANCE_FACTOR
-    comparison = replace(comparison, rtol=comparison.rtol * factor, atol=comparison.atol * factor)
-    differences = list(comparison.of_entries(resized))
+    lenient_comparison = replace(comparison, rtol=comparison.rtol * factor, atol=comparison.atol * factor)
+    differences = list(lenient_comparison.of_entries(resized))
     if not differences:
         return
+    # This run has the old size, so it needs no leniency, within which a small tensor could stay by chance.
     random_keys = {difference.key for difference in comparison.of_entries(reseed())}
     for difference in differences:
         if difference.key not in random_keys:

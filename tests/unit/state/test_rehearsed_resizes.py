@@ -71,6 +71,29 @@ def test_a_correct_program_passes(features, sizes, caplog):
     assert ("other random numbers" in caplog.text) == bool({"dropout", "augmentation"} & set(features))
 
 
+def train_small_tensors_slowly(seed):
+    """Other masks move some of these tensors by more than a resize's tolerance, and others by less."""
+    torch.manual_seed(seed)
+    data = torch.randn(256, 8)
+    blocks = [nn.Sequential(nn.Linear(8, 8), nn.LayerNorm(8), nn.GELU(), nn.Dropout(0.1)) for _ in range(4)]
+    model = nn.parallel.DistributedDataParallel(nn.Sequential(*blocks, nn.Linear(8, 1)))
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
+    with raylaunch.State({"model": model, "optimizer": optimizer}) as state:
+        loader = state.loader(data, global_batch_size=32)
+        for _ in state.epochs(1):
+            for _, batch in loader:
+                (model(batch) - batch.sum(dim=1, keepdim=True)).square().mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+
+
+@nightly
+@pytest.mark.parametrize("seed", [0, 1])
+def test_dropout_passes_although_its_effect_is_close_to_the_tolerance(seed, caplog):
+    check_resume(train_small_tensors_slowly, args=(seed,), num_workers=2, resume_with=1)
+    assert "other random numbers" in caplog.text
+
+
 @pytest.mark.parametrize(
     ("features", "sizes", "message"),
     [
